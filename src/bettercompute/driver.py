@@ -104,7 +104,7 @@ async def serve_async(
         for member, _ in inspect.getmembers(type(driver), lambda found: callable(found) and not inspect.isclass(found))
         if not member.startswith("_")
     }
-    health = methods.pop("health", _Method(lambda: None))
+    health = methods.pop("health", _Method(lambda: None))  # a driver without this method is always healthy
     for member in destructive:
         # A misspelt name would let the real method run without approval.
         if member not in methods:
@@ -201,6 +201,7 @@ class _Method:
             result = await asyncio.to_thread(self._function, **arguments)
             # A decorator can hide that the method is a coroutine.
             return await result if inspect.isawaitable(result) else result
+        # The method is a generator. It yields `Progress`, strings for the log, and any other value as its output.
         output = None
         async with contextlib.aclosing(self._function(**arguments)) as items:
             async for item in items:
@@ -249,7 +250,7 @@ class _Service:
         await call.receive()
         response = messages.driver.HealthResponse()
         try:
-            response.healthy = await self.health_check.run("", call) is not False
+            response.healthy = await self.health_check.run("", call) is not False  # None counts as healthy
         except Failed as failure:
             response.message = failure.message
         call.send(response.SerializeToString())

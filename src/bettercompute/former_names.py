@@ -698,7 +698,7 @@ class _FormerModule:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        _resolve_former_names(module)
+        _add_module_getattr(module)
 
 
 class _FormerNames:
@@ -725,13 +725,13 @@ class _FormerNames:
             _add_former_attributes(module, relative_name)
             if relative_name in _KEYWORDS:
                 _add_former_keyword(module, module.__name__, *_KEYWORDS[relative_name])
-            _resolve_former_names(module)
+            _add_module_getattr(module)
 
         spec.loader.exec_module = exec_module  # type: ignore[method-assign] # this loader's only
         return spec
 
 
-def _resolve_former_names(module: ModuleType) -> None:
+def _add_module_getattr(module: ModuleType) -> None:
     """Give a module a `__getattr__` that resolves its former names."""
     relative_name = module.__name__.partition(".")[2]
 
@@ -766,6 +766,7 @@ def _add_former_attributes(module: ModuleType, relative_name: str) -> None:
 
 
 def _add_former_keyword(owner: object, module_name: str, former: str, present: str) -> None:
+    """Let the public functions of a module or class take their parameter `present` also by the name `former`."""
     for name, member in list(vars(owner).items()):
         if name.startswith("_") or not isinstance(member, type | FunctionType) or member.__module__ != module_name:
             continue

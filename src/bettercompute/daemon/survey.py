@@ -65,13 +65,13 @@ async def survey(host: HostRoot, tape: QueryRecorder | None = None) -> Recording
                     # With `only_kept`, a live survey sees only what its replay will see.
                     root = replace(recording_host_root(host, only_kept=True), folder=Path(folder))
                     await run_blocking(partial(_copy_device_files, host, root, step.tape))
-                    await _judge(root, step.verdicts)
+                    await _add_verdicts(root, step.verdicts)
         except (OSError, Unavailable, DeviceFailed) as error:
             raise HandlerFailed(getattr(error, "reason", "host-error"), str(error) or "it took too long") from None
     return step
 
 
-async def _judge(root: HostRoot, verdicts: dict[str, Any]) -> None:
+async def _add_verdicts(root: HostRoot, verdicts: dict[str, Any]) -> None:
     for name, section in (await run_blocking(partial(collect_all, root))).items():
         verdicts[name] = message_to_full_dict(SECTION_CLASSES[name].FromString(section.body))
     for version_field in ("daemon_version", "daemon_commit"):
@@ -86,12 +86,13 @@ async def _judge(root: HostRoot, verdicts: dict[str, Any]) -> None:
     async with contextlib.AsyncExitStack() as stack:
         driver = Driver(ports.gpus, ports.timing)
         stack.push_async_callback(driver.close)
-        devices, health = await driver.look(), Health(ports, driver)
+        devices = await driver.look()
+        health = Health(ports, driver)
         verdicts["devices"] = [
             message_to_full_dict(device) | {"no_passthrough": bool(device.no_passthrough)} for device in devices
         ]
         addresses = sorted(set(map(address_of, devices)))
-        verdicts["in_guests"] = await run_blocking(partial(_in_guests, root, addresses))
+        verdicts["in_guests"] = await run_blocking(partial(_passthrough_verdicts, root, addresses))
         verdicts["health"] = {}
         for address, reading in (await health.check(addresses)).items():
             fault = health.fault_of(address)
@@ -102,7 +103,7 @@ async def _judge(root: HostRoot, verdicts: dict[str, Any]) -> None:
             verdicts["health"][address] = asdict(reading) | {"parts": sorted(reading.parts or ())} | fault_fields
 
 
-def _in_guests(root: HostRoot, addresses: list[str]) -> dict[str, Any]:
+def _passthrough_verdicts(root: HostRoot, addresses: list[str]) -> dict[str, Any]:
     """Return the verdicts on passing the GPUs at these PCI addresses through to VMs."""
     return {
         "lacks_iommu": bool(passthrough.why_no_passthrough(root)),
@@ -122,7 +123,8 @@ def _copy_device_files(host: HostRoot, root: HostRoot, tape: QueryRecorder) -> N
     functions = Findings(root).entries(PCI, expected=False)
     functions += [f"{address}/physfn" for address in functions if is_virtual_function(root, address)]
     readers = {f"{PCI}/{function}/config": _config_header for function in functions}
-    for path, read in (readers | {_KERNEL_LOG: _driver_records}).items():
+    readers[_KERNEL_LOG] = _driver_records
+    for path, read in readers.items():
         if tape.is_replay:
             stored = tape.answer(f"open {path}", absent=None)
         else:
@@ -137,7 +139,7 @@ def _copy_device_files(host: HostRoot, root: HostRoot, tape: QueryRecorder) -> N
 def _write_copy(folder: Path, path: str, stored: Any) -> None:
     """Write a recorded file below `folder`. `stored` is the lines of the kernel log, or a file's encoded bytes."""
     file = folder / path
-    if not file.resolve().is_relative_to(folder.resolve()):
+    if not file.resolve().is_relative_to(folder.resolve()):  # in a replay, the path comes from the recording
         return
     file.parent.mkdir(parents=True, exist_ok=True)
     if isinstance(stored, list):

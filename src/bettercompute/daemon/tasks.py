@@ -18,7 +18,7 @@ async def run_with_background(work: Coroutine[None, None, _T], endless: Coroutin
     try:
         await asyncio.wait({main, background}, return_when=asyncio.FIRST_COMPLETED)
         if not main.done():
-            background.result()
+            background.result()  # raises its error, if it has failed
         return await main
     finally:
         await cancel_all(main, background)

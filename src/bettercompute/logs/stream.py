@@ -25,6 +25,7 @@ _LOST_REPORT = b'{"event": "log lines could not be written", "level": "warning",
 def standard_error() -> TextIO:
     """Replace `sys.stderr` by a stream that never fails, and return it. A test's or caller's own stream is kept."""
     if sys.stderr is sys.__stderr__:
+        # Python sets `sys.stderr` to None if the process has started with descriptor 2 closed.
         descriptor = 2 if sys.stderr is not None else os.open(os.devnull, os.O_WRONLY)
         _reopen_closed_descriptors()
         sys.stderr = text_stream(descriptor)
@@ -75,7 +76,8 @@ class _LossyWriter(io.RawIOBase):
         unwritten = memoryview(data)
         try:
             while unwritten:
-                if self._may_stall and not self._poll.poll(0 if self._lost_writes else STALLED_MS):
+                wait_ms = 0 if self._lost_writes else STALLED_MS
+                if self._may_stall and not self._poll.poll(wait_ms):
                     return False
                 count = os.write(self._descriptor, unwritten[:_READY_BYTES] if self._may_stall else unwritten)
                 self._ends_mid_line = unwritten[count - 1] != ord("\n")

@@ -51,8 +51,9 @@ def parse(text: str) -> BmcAddress:
     if parts and (protocol := _protocol(parts["scheme"] or "")) and is_host(parts["ipv6"] or parts["host"]):
         port = int(parts["port"] or _PORTS[protocol])
         if 1 <= port <= PORT_MAX:
-            return BmcAddress(protocol, _ip(parts["ipv6"]) if parts["ipv6"] else plain_host(parts["host"]), port)
-    # What stands before an @ may be a password.
+            host = _canonical_ip(parts["ipv6"]) if parts["ipv6"] else plain_host(parts["host"])
+            return BmcAddress(protocol, host, port)
+    # The error does not quote a text with an @, because it may contain a password.
     named = "an address with a login" if "@" in text else shown(text)
     raise ValueError(f"{named} is no address of a BMC: write HOST, {REDFISH}://HOST[:PORT] or {IPMI}://HOST[:PORT]")
 
@@ -61,6 +62,6 @@ def _protocol(scheme: str) -> str | None:
     return REDFISH if _METAL3_SCHEME.fullmatch(scheme) else _PROTOCOLS.get(scheme)
 
 
-def _ip(text: str) -> str:
+def _canonical_ip(text: str) -> str:
     address = IPv6Address(text)
     return str(address.ipv4_mapped or address)

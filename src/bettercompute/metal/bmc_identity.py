@@ -63,7 +63,7 @@ def recognize(
     if _mac_addresses(machine.mac_addresses) & _mac_addresses(said.mac_addresses):
         return "mac"
     if serials and their_serials and not same_serial:
-        theirs = next(serial for serial in said.serials if _serials([serial]))
+        theirs = next(serial for serial in said.serials if _serials([serial]))  # the first that is no placeholder
         raise WrongMachine(f"its machine has the serial {shown(theirs)}, and this one has {shown(machine.serial)}")
     # No UUID has matched. That proves a mismatch only if we know the kind of UUID that this BMC reports.
     expected_uuids = _uuids([guid]) if said.uuids_may_be_its_own else uuids
@@ -89,7 +89,8 @@ def best_matches(
         return list(by_uuid)
     by_serial = {name for name, identity in systems.items() if serials & _serials(identity.serials + identity.aliases)}
     by_address = {name for name, identity in systems.items() if addresses & _mac_addresses(identity.mac_addresses)}
-    return sorted(set(systems).intersection(*filter(None, (by_uuid, by_serial, by_address))))
+    nonempty_matches = [names for names in (by_uuid, by_serial, by_address) if names]
+    return sorted(set(systems).intersection(*nonempty_matches))
 
 
 def _uuids(texts: Iterable[str]) -> set[bytes]:

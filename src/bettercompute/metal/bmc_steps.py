@@ -26,8 +26,8 @@ SECURE_BOOT: Final = (
     "--secure-boot`"
 )
 
-# Permanent errors: only a person can fix these, and a few more logins would lock the account.
-_REFUSALS: Final = frozenset(
+# Only a person can fix these, and a few more logins would lock the account.
+_PERMANENT_ERRORS: Final = frozenset(
     {
         "bmc-auth",
         "bmc-certificate-changed",
@@ -38,7 +38,7 @@ _REFUSALS: Final = frozenset(
     }
 )
 # Another try would only cut the power again.
-_NOT_RETRIED: Final = _REFUSALS | {"bmc-refused"}
+_NOT_RETRIED: Final = _PERMANENT_ERRORS | {"bmc-refused"}
 # A connected site agent reports the result of even the longest BMC command within this time.
 _RESULT_TIMEOUT_MS: Final = KINDS[BMC_POWER_KIND].timeout_ms + MINUTE_MS
 _POWER_CHECKS_MAX: Final = 5
@@ -50,15 +50,16 @@ def hear(progress: Progress, seen: Seen) -> GoTo | None:
     command = seen.command
     if not progress.awaits_bmc or command is None or command.state not in TERMINAL:
         return None
+    is_first_power_command = progress.cycles + progress.offs == 1
     updated = replace(
         progress,
         awaits_bmc=False,
         bmc_ms=seen.now_ms,
         # After a permanent error, the BMC cannot be asked to clear the override either.
-        override=progress.override and command.reason not in _REFUSALS,
+        override=progress.override and command.reason not in _PERMANENT_ERRORS,
         # Only the first power cycle or power-off counts: a later one may find the machine off because an earlier one
         # powered it off.
-        found_off=progress.found_off or (progress.cycles + progress.offs == 1 and command.power_before == "off"),
+        found_off=progress.found_off or (is_first_power_command and command.power_before == "off"),
         secure_boot=progress.secure_boot or command.secure_boot,
     )
     return GoTo(updated, (Effect.NOTE_BMC,))
@@ -82,7 +83,8 @@ def cycle(order: Order, progress: Progress, seen: Seen) -> Wait | GoTo | None:
     if power_command is not None:
         if power_command.state is CommandState.SUCCEEDED:
             if waited_ms < BOOT_MS and not _has_booted_from_disk(progress, seen):
-                return Wait(SECURE_BOOT if progress.secure_boot and not order.secure_boot else "")
+                has_unexpected_secure_boot = progress.secure_boot and not order.secure_boot
+                return Wait(SECURE_BOOT if has_unexpected_secure_boot else "")
         elif power_command.state is CommandState.CANCELLED or power_command.reason in _NOT_RETRIED:
             return None
     if progress.cycles >= order.reboots_max:
@@ -95,14 +97,14 @@ def cycle(order: Order, progress: Progress, seen: Seen) -> Wait | GoTo | None:
         asked_boot_id="" if system is None else system.boot_id,
         override=True,
     )
-    return _ask(Effect.CYCLE_POWER, cycling, seen)
+    return _send_to_bmc(Effect.CYCLE_POWER, cycling, seen)
 
 
 def clean_up(progress: Progress, seen: Seen) -> Wait | GoTo | None:
     """Clear the boot override before the machine leaves its ramdisk. None: that is done, or the agent is offline."""
     if _awaits_result(progress, seen):
         return Wait()
-    return _ask(Effect.CLEAN_UP, replace(progress, override=False), seen) if progress.override else None
+    return _send_to_bmc(Effect.CLEAN_UP, replace(progress, override=False), seen) if progress.override else None
 
 
 def has_rested(progress: Progress) -> bool:
@@ -131,12 +133,12 @@ def check_off(progress: Progress, seen: Seen) -> Wait | GoTo | None:
     command = seen.command
     if _awaits_result(progress, seen):
         return Wait()
-    if progress.power_checks:
+    if progress.power_checks:  # `command` is the last check, and the pause grows with each one
         if command is None or command.power != "on" or progress.power_checks >= _POWER_CHECKS_MAX:
             return None
         if seen.now_ms < progress.bmc_ms + progress.power_checks * _POWER_CHECK_PAUSE_MS:
             return Wait(due=True)
-    return _ask(Effect.READ_POWER, replace(progress, power_checks=progress.power_checks + 1), seen)
+    return _send_to_bmc(Effect.READ_POWER, replace(progress, power_checks=progress.power_checks + 1), seen)
 
 
 def _has_booted_from_disk(progress: Progress, seen: Seen) -> bool:
@@ -147,7 +149,7 @@ def _has_booted_from_disk(progress: Progress, seen: Seen) -> bool:
     return system.boot_id != progress.asked_boot_id and not system.predates_command
 
 
-def _ask(effect: Effect, progress: Progress, seen: Seen) -> GoTo:
+def _send_to_bmc(effect: Effect, progress: Progress, seen: Seen) -> GoTo:
     return GoTo(replace(progress, awaits_bmc=True, bmc_ms=seen.now_ms), (effect,))
 
 

@@ -77,7 +77,7 @@ class BootServer:
             lease.script = ServedScript(address=request.peer, uuid=firmware_uuid(request.query.removeprefix("uuid=")))
             self.leases.note(lease, "script")
             return Response((lease.entry.grub_script if name == "grub" else lease.entry.ipxe_script).encode())
-        if name == "grub":
+        if name == "grub":  # only a lease for Secure Boot has a script for GRUB
             return _NO_LEASE
         if name == "secret":
             return await self._secret(lease, request)
@@ -88,7 +88,7 @@ class BootServer:
         script, entry = lease.script, lease.entry
         if script is None or script.address != request.peer:
             return error_response(HTTPStatus.FORBIDDEN, "the secret is served once, to the address that has the script")
-        lease.script = None
+        lease.script = None  # a second secret requires that the machine fetches its script again
         try:
             # The join token is fetched only now, so that it is fresh and a script never waits for the control plane.
             boot = self._boot_file(entry, (await self.fetch_join_string(entry)).decode(), script, request)

@@ -66,8 +66,10 @@ class BootCache:
         """Make the folder, and remove what a killed agent has left. Raises OSError."""
         self.root.mkdir(0o700, parents=True, exist_ok=True)
         for path in self.root.iterdir():
-            if _PARTIAL.fullmatch(path.name) and self.root / path.name.partition(".")[0] not in self._locks:
-                shutil.rmtree(path, ignore_errors=True)
+            if _PARTIAL.fullmatch(path.name):
+                entry = self.root / path.name.partition(".")[0]
+                if entry not in self._locks:  # otherwise a task of this process is still filling the folder
+                    shutil.rmtree(path, ignore_errors=True)
 
     def ramdisk(self, sha256: bytes) -> Path:
         """Return the folder of a ramdisk, which exists once it is prepared."""
@@ -118,7 +120,7 @@ class BootCache:
                 if not await asyncio.to_thread(entry.exists):
                     await self._fetch(source, entry, unpack)
                 os.utime(entry, (self._clock.now_ms() / 1000,) * 2)  # the time of last use, for eviction
-        except InstanceFailed as failure:
+        except InstanceFailed as failure:  # the code for downloading and converting is shared with VMs
             reason = "image-mismatch" if failure.reason == "image-hash" else failure.reason
             cause = failure.__context__
             if reason == "host-error" and isinstance(cause, OSError):
@@ -131,7 +133,7 @@ class BootCache:
         self, source: messages.site.ImageSource, entry: Path, unpack: Callable[[Path, Path], Awaitable[None]]
     ) -> None:
         await asyncio.to_thread(self.open)
-        partial = self._partial(entry)
+        partial = self._make_partial_folder(entry)
         try:
             file = partial / "download"
             await download(
@@ -143,20 +145,21 @@ class BootCache:
             )
             await unpack(file, partial)
             await asyncio.to_thread(file.unlink)
-            await asyncio.to_thread(_place, partial, entry)
+            await asyncio.to_thread(_sync_and_rename, partial, entry)
         finally:
             await asyncio.to_thread(shutil.rmtree, partial, ignore_errors=True)
 
     async def _free_space(self, wanted_bytes: int) -> None:
         """Evict the least recently used entries, until `wanted_bytes` are free and few enough entries are left."""
         entries = [path for path in self.root.iterdir() if _ENTRY.fullmatch(path.name)]
-        excess = len(entries) + 1 - _ENTRIES_MAX
+        excess = len(entries) + 1 - _ENTRIES_MAX  # counts the entry that is being prepared
         for entry in sorted(entries, key=lambda path: path.stat().st_mtime):
             if excess <= 0 and self._free_bytes() >= wanted_bytes:
                 return
-            if self._is_idle(entry):
+            if self._may_evict(entry):
                 # Renamed first, so that a half-deleted folder is never taken for a complete one.
-                await asyncio.to_thread(shutil.rmtree, entry.rename(self._partial(entry)), ignore_errors=True)
+                evicted = entry.rename(self._make_partial_folder(entry))
+                await asyncio.to_thread(shutil.rmtree, evicted, ignore_errors=True)
                 excess -= 1
         if (free_bytes := self._free_bytes()) < wanted_bytes:
             raise InstanceFailed(
@@ -165,7 +168,7 @@ class BootCache:
                 "space there, or set `cache_dir` under [boot]",
             )
 
-    def _is_idle(self, entry: Path) -> bool:
+    def _may_evict(self, entry: Path) -> bool:
         if entry in self._locks or not entry.exists() or bytes.fromhex(entry.name.partition("-")[2]) in self._leased():
             return False
         return self._clock.now_ms() - entry.stat().st_mtime * 1000 >= _MIN_RETENTION_MS
@@ -173,7 +176,7 @@ class BootCache:
     def _free_bytes(self) -> int:
         return max(shutil.disk_usage(self.root).free - _RESERVE_BYTES, 0)
 
-    def _partial(self, entry: Path) -> Path:
+    def _make_partial_folder(self, entry: Path) -> Path:
         # Its name is new each time, because a program may outlive a killed agent and go on writing.
         return Path(tempfile.mkdtemp(prefix=f"{entry.name}.", suffix=".part", dir=self.root))
 
@@ -182,7 +185,7 @@ class BootCache:
         return HandlerFailed("no-disk", f"{problem}; free space there, or set `cache_dir` under [boot]")
 
 
-def _place(partial: Path, entry: Path) -> None:
+def _sync_and_rename(partial: Path, entry: Path) -> None:
     for path in partial.iterdir():
         with path.open("rb") as file:
             os.fsync(file.fileno())

@@ -39,7 +39,7 @@ _ADDRESS_LEASE: Final = "infinite"
 _COMPLAINT: Final = re.compile(r"no address range available.*|no address available|no leases left")
 _COMPLAINTS_MAX: Final = 64
 # Reserved by RFC 1112, so it is in no boot network.
-_NOWHERE: Final = IPv4Address("240.0.0.1")
+_OUTSIDE_BOOT_NETWORKS: Final = IPv4Address("240.0.0.1")
 # The file `addresses` is dnsmasq's DHCP lease file. While this marker file exists, `addresses` is new or was copied
 # from elsewhere, so it may lack IP addresses that machines use. `check_addresses` removes the marker.
 _UNCHECKED: Final = "addresses.unchecked"
@@ -63,12 +63,13 @@ class Dnsmasq:
             with contextlib.suppress(FileNotFoundError):  # an older archive, or one that is gone from the cache
                 for name in (BIOS_LOADER, UEFI_LOADER, *SIGNED_LOADERS):
                     self._write(f"tftp/{name}", (loaders / name).read_bytes())
+            # If the loaders are not in the cache, the next call tries again.
             self._loaders = loaders if (loaders / UEFI_LOADER).exists() else None
         # dnsmasq 2.90 crashes when it reloads this file with a custom tag. So its built-in tags mark Secure Boot: an
         # ordinary machine is `known`, and one with Secure Boot gets an address outside every boot network, which
         # makes it `known-othernet`.
         hosts = "".join(
-            f"{mac_address},{_NOWHERE + number}\n" if mac_address in secure_boot else f"{mac_address}\n"
+            f"{mac_address},{_OUTSIDE_BOOT_NETWORKS + number}\n" if mac_address in secure_boot else f"{mac_address}\n"
             for number, mac_address in enumerate(sorted(mac_addresses))
         )
         if hosts != self._hosts:
@@ -79,9 +80,11 @@ class Dnsmasq:
     async def run(self, settings: BootSettings, *, address: str, port: int, ready: Callable[[], None]) -> None:
         """Serve until cancelled. Call `allow` first. If dnsmasq exits, raise OSError with its last log line."""
         text = configuration(settings, folder=self._folder, address=address, port=port)
-        if not any(network.range for network in settings.networks):
+        assigns_addresses = any(network.range for network in settings.networks)
+        if not assigns_addresses:
             (self._folder / _UNCHECKED).unlink(missing_ok=True)
-        elif not (_addresses(self._folder) and (self._folder / "dnsmasq.conf").exists()):
+        elif not (_read_lease_file(self._folder) and (self._folder / "dnsmasq.conf").exists()):
+            # The lease file is empty, or dnsmasq has never run in this folder, so the file was copied here.
             self._write(_UNCHECKED, b"")
         self._write("dnsmasq.conf", os.fsencode(text))
         self._write("tftp/grub/grub.cfg", grub_config(address=address, port=port).encode())
@@ -130,7 +133,7 @@ def check_addresses(folder: Path, deployed_mac_addresses: Iterable[str]) -> None
     """Raise `HandlerFailed` if the next machine to boot could get the IP address of a deployed one."""
     if not (unchecked := folder / _UNCHECKED).exists():
         return
-    if missing := set(deployed_mac_addresses) - set(_addresses(folder).split()):
+    if missing := set(deployed_mac_addresses) - set(_read_lease_file(folder).split()):
         raise HandlerFailed(
             "no-boot-server",
             f"the site agent could give out the IP address of the deployed machine {min(missing)} again: stop it and "
@@ -139,7 +142,7 @@ def check_addresses(folder: Path, deployed_mac_addresses: Iterable[str]) -> None
     unchecked.unlink(missing_ok=True)
 
 
-def _addresses(folder: Path) -> str:
+def _read_lease_file(folder: Path) -> str:
     path = folder / "addresses"
     return path.read_text("latin-1").lower() if path.exists() else ""
 

@@ -32,7 +32,7 @@ _REQUEST_TIMEOUT_S: Final = 10
 # A ramdisk that exceeds these timeouts, because its disk is slow, resumes its download with a range request.
 _STALL_TIMEOUT_S: Final = 120
 _FILE_TIMEOUT_S: Final = 3600
-_PIECE_BYTES: Final = 1 << 20
+_CHUNK_BYTES: Final = 1 << 20
 _RANGE: Final = re.compile(rb"bytes=(\d{1,18})-")
 
 
@@ -170,7 +170,7 @@ async def _send_file(
                 # script would wait until every running download had sent a chunk.
                 async with chunk_lock:
                     with contextlib.suppress(BlockingIOError):
-                        if not (sent := os.sendfile(connection.fileno(), file.fileno(), offset, _PIECE_BYTES)):
+                        if not (sent := os.sendfile(connection.fileno(), file.fileno(), offset, _CHUNK_BYTES)):
                             return  # the file was truncated
                         offset += sent
                     await asyncio.sleep(0)

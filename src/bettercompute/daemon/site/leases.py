@@ -19,7 +19,7 @@ from bettercompute.protocol import messages
 
 __all__ = ["RAMDISKS_MAX", "Lease", "Leases", "ServedScript"]
 
-RAMDISKS_MAX: Final = 3
+RAMDISKS_MAX: Final = 3  # how often a machine may boot the ramdisk under one lease
 
 _MAC_ADDRESS: Final = re.compile(r"[0-9a-f]{2}(:[0-9a-f]{2}){5}")
 
@@ -56,7 +56,8 @@ class Leases:
 
     def follow(self, entries: Iterable[messages.site.BootEntry]) -> None:
         """Apply the boot entries of the spec. An entry of another workflow resets the machine's counts."""
-        before, leases = self.status(), {}
+        before = self.status()
+        leases = {}
         for entry in entries:
             if _MAC_ADDRESS.fullmatch(entry.mac_address) is None:
                 continue  # a malformed MAC address would become a line of dnsmasq's configuration
@@ -92,7 +93,8 @@ class Leases:
     def note(self, lease: Lease, step: Literal["dhcp", "script", "kernel", "ramdisk", "secret"]) -> None:
         """Record a machine's boot step. Fetching the secret completes a ramdisk boot, which then counts."""
         lease.status.last_step, lease.status.at_ms = step, self._now_ms()
-        lease.status.ramdisks += step == "secret"
+        if step == "secret":
+            lease.status.ramdisks += 1
         self._changed()
 
     def status(self) -> messages.site.SiteStatus:

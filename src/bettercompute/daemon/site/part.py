@@ -77,7 +77,7 @@ class SiteDependencies:
 
 
 class SitePart:
-    """Serves machines, and is the reconciler of the section `site`."""
+    """The `OptionalPart` that serves machines. It is also the reconciler of the section `site`."""
 
     def __init__(self, node: SiteDependencies) -> None:
         self.bmcs = BmcControl()
@@ -85,7 +85,8 @@ class SitePart:
         self._changed = asyncio.Event()
         # Set when dnsmasq's list of machines that may boot needs an update.
         self._dnsmasq_update_due = asyncio.Event()
-        stored, now_ms = node.documents, node.server_time_ms
+        stored = node.documents
+        now_ms = node.server_time_ms
         self._leases = Leases(stored=stored.get(_LEASES_DOCUMENT, b""), now_ms=now_ms, changed=self._changed.set)
         self._sightings = Sightings(
             stored=stored.get(_SIGHTINGS_DOCUMENT, b""), now_ms=now_ms, changed=self._changed.set
@@ -104,9 +105,9 @@ class SitePart:
             return
         await self.close()
         root = config.boot.cache_dir or config.state_dir / "cache"
-        # The cache downloads with the settings of `[logs]`, such as its CA bundle.
         # Keep the cache object while its folder is the same: a new one would delete the running downloads as leftovers.
         if self._settings is None or root != self._cache.root:
+            # The cache downloads with the settings of `[logs]`, such as its CA bundle.
             self._cache = BootCache(
                 root, downloads=lambda: self._node.config().logs, leased=self._leases.files, clock=self._node.clock
             )
@@ -205,16 +206,16 @@ class SitePart:
         )
         with sockets.listen(settings) as listener:
             address, port = listener.getsockname()
-            if not settings.networks:
-                self._serving(address, port)
+            if not settings.networks:  # the agent serves no DHCP, so it needs no dnsmasq
+                self._report_serving(address, port)
                 return await http.serve(listener, server.answer)
             address, port = sockets.served_address(settings, listener)
             dnsmasq = Dnsmasq(folder, node.starter)
-            self._allow(dnsmasq)
+            self._update_dnsmasq(dnsmasq)
             return await run_all(
                 http.serve(listener, server.answer),
                 sockets.hear_requests(settings.interface, self._on_boot_request),
-                dnsmasq.run(settings, address=address, port=port, ready=lambda: self._serving(address, port)),
+                dnsmasq.run(settings, address=address, port=port, ready=lambda: self._report_serving(address, port)),
                 self._keep_updating_dnsmasq(dnsmasq),
             )
 
@@ -222,7 +223,7 @@ class SitePart:
         async with self._secret_slots:
             return await self._node.fetch_join_string(entry)
 
-    def _serving(self, address: str, port: int) -> None:
+    def _report_serving(self, address: str, port: int) -> None:
         log.info("serving machines", url=f"http://{address}:{port}")
         self._set_problem("")
 
@@ -235,15 +236,15 @@ class SitePart:
     async def _keep_updating_dnsmasq(self, dnsmasq: Dnsmasq) -> None:
         while True:
             await wait_for_event(self._dnsmasq_update_due, timeout_s=_EXPIRY_CHECK_S)
-            self._allow(dnsmasq)
+            self._update_dnsmasq(dnsmasq)
 
-    def _allow(self, dnsmasq: Dnsmasq) -> None:
+    def _update_dnsmasq(self, dnsmasq: Dnsmasq) -> None:
         """Tell dnsmasq which machines may boot, and with which boot loaders."""
         entries = [lease.entry for lease in self._leases.all_bootable()]
         # A `grub_script` means Secure Boot. Take the boot loaders from such a machine's ramdisk if possible, because
         # only that ramdisk is known to include the signed ones.
-        newest = max(entries, key=lambda entry: (bool(entry.grub_script), entry.not_after_ms), default=None)
-        loaders = None if newest is None else self._cache.ramdisk(newest.ramdisk_sha256)
+        preferred = max(entries, key=lambda entry: (bool(entry.grub_script), entry.not_after_ms), default=None)
+        loaders = None if preferred is None else self._cache.ramdisk(preferred.ramdisk_sha256)
         secure = {entry.mac_address for entry in entries if entry.grub_script}
         dnsmasq.allow((entry.mac_address for entry in entries), loaders=loaders, secure_boot=secure)
 
@@ -260,7 +261,7 @@ class SitePart:
     async def _keep_reporting(self) -> None:
         while True:
             await wait_for_event(self._changed, timeout_s=None)
-            self._node.conditions.changed()
+            self._node.conditions.changed()  # triggers a status report, which calls `add_to_report`
             try:
                 await self._store_leases()
                 await self._node.starter.write(PutDocument(_SIGHTINGS_DOCUMENT, self._sightings.encode()))

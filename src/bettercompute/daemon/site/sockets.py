@@ -38,7 +38,7 @@ def listen(settings: BootSettings) -> socket.socket:
     try:
         return socket.create_server((host, int(port)))
     except OSError as error:
-        problem = (error.strerror or "").partition(" (")[0]
+        problem = (error.strerror or "").partition(" (")[0]  # without Python's "(while attempting to bind ...)"
         raise OSError(error.errno, f"cannot listen on {host}:{port}: {problem}; set `listen` under [boot]") from None
 
 

@@ -51,7 +51,7 @@ _DISK_BYTES_MAX: Final = 512 << 30
 # A compressed qcow2 seldom grows by more than this factor when converted to raw. If it does and the disk fills up, the
 # conversion fails with `no-disk`.
 _GROWTH: Final = 4
-_PIECE_BYTES: Final = 4 << 20
+_CHUNK_BYTES: Final = 4 << 20
 _COMPRESS_TIMEOUT_S: Final = 3600
 
 
@@ -94,7 +94,7 @@ async def convert_image(
         raw = folder / "raw"
         await convert_to_raw(file, raw)
         await asyncio.to_thread(raw.replace, file)
-    os.truncate(file, header.disk_bytes)  # to whole sectors
+    os.truncate(file, header.disk_bytes)  # pads a raw file to whole sectors
     # The download's size is the estimate for the compressed image.
     await make_room(file_bytes)
     try:
@@ -104,12 +104,12 @@ async def convert_image(
     with file.open("rb", buffering=0) as disk:
         digest = hashlib.sha256()
 
-        def hash_piece() -> bytes:
-            """Hash the next chunk. The result is empty only at the end of the file."""
-            digest.update(chunk := disk.read(_PIECE_BYTES))
-            return chunk[:1]
+        def hash_next_chunk() -> bool:
+            """Return False at the end of the file."""
+            digest.update(chunk := disk.read(_CHUNK_BYTES))
+            return bool(chunk)
 
-        while await asyncio.to_thread(hash_piece):  # in chunks, so that a cancel ends it
+        while await asyncio.to_thread(hash_next_chunk):  # in chunks, so that a cancel ends it
             pass
         manifest = await asyncio.to_thread(
             ImageManifest.of,

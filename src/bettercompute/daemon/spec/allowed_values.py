@@ -33,8 +33,7 @@ class AllowedValues:
 
     def __init__(self, documents: Mapping[str, bytes], *, approvers: Callable[[], ApproverSet]) -> None:
         self._approvers = approvers
-        self._instances = _INSTANCES_DOCUMENT in documents
-        """Whether this node has been allowed to host instances."""
+        self._instances_allowed = _INSTANCES_DOCUMENT in documents
         stored = documents.get(_DOCUMENT)
         if stored is None:
             # This document is written with every spec. So a spec without it is from a release without approvals, and
@@ -63,11 +62,11 @@ class AllowedValues:
 
     def hosts_instances(self) -> bool:
         """Return whether approvers have let this node host instances, or need not be asked."""
-        return self._instances or not self._needs_approval(HOST_INSTANCES)
+        return self._instances_allowed or not self._needs_approval(HOST_INSTANCES)
 
     def allow_instances(self) -> PutDocument:
         """Let this node host instances from now on."""
-        self._instances = True
+        self._instances_allowed = True
         return PutDocument(_INSTANCES_DOCUMENT, _FORMAT)
 
     def _needs_approval(self, name: str) -> bool:
@@ -76,5 +75,7 @@ class AllowedValues:
         return bool(approvers.keys) and not POWERS[name].tiers.isdisjoint(approvers.tiers)
 
     def _add(self, digests: list[bytes]) -> PutDocument:
-        self._digests = [*(digest for digest in self._digests if digest not in digests), *digests][-_KEPT_MAX:]
+        """Make these digests the newest ones, and drop the oldest beyond the limit."""
+        older = [digest for digest in self._digests if digest not in digests]
+        self._digests = [*older, *digests][-_KEPT_MAX:]
         return PutDocument(_DOCUMENT, _FORMAT + b"".join(self._digests))

@@ -92,7 +92,10 @@ class NodeSpec:
 
     async def allow(self, host: messages.HostSection, *, instances: bool = False) -> None:
         """Store values that approvers have signed, and apply the ones that are in the current spec."""
-        await self._write(self._allowed.allow(host), *([self._allowed.allow_instances()] if instances else []))
+        documents = [self._allowed.allow(host)]
+        if instances:
+            documents.append(self._allowed.allow_instances())
+        await self._write(*documents)
         self._notify_section_workers()
         self.desired.reconcile_soon()
 
@@ -102,7 +105,8 @@ class NodeSpec:
         `changed` is called on the event loop when the section or the consent to it may have changed. `problem` is
         called from a thread, and must not block. It returns why the whole section cannot be applied, or None.
         """
-        self._instances_changed, self._instances.problem = changed, problem
+        self._instances_changed = changed
+        self._instances.problem = problem
 
     def instances_refusal(self) -> SectionFailed | None:
         """Return why this node must not host instances: it needs the host's consent, and then the approvers."""
@@ -172,19 +176,19 @@ class NodeSpec:
         """Give each unit the section `host`, or None if the unit is absent or refused, or the section is invalid."""
         self._notify_section_workers()
         host = body.full.host
-        fields_in_spec = set() if faults(body.full, "host") else {field.name for field, _ in host.ListFields()}
+        units_to_apply = set() if faults(body.full, "host") else {field.name for field, _ in host.ListFields()}
         self._refused_units = {
-            name: refusal for name in sorted(fields_in_spec) if (refusal := self._refusal(host, name)) is not None
+            name: refusal for name in sorted(units_to_apply) if (refusal := self._unit_refusal(host, name)) is not None
         }
-        fields_in_spec -= self._refused_units.keys()
+        units_to_apply -= self._refused_units.keys()
         # The units that need a secret are the ones that run as background tasks.
         for name in HOST_SECRET_FIELDS:
-            if name in fields_in_spec and name not in self._units and self._start_unit is not None:
+            if name in units_to_apply and name not in self._units and self._start_unit is not None:
                 self._units[name] = self._start_unit(name)
         for name, unit in self._units.items():
-            unit.set_desired(host if name in fields_in_spec else None)
+            unit.set_desired(host if name in units_to_apply else None)
 
-    def _refusal(self, host: messages.HostSection, name: str) -> SectionFailed | None:
+    def _unit_refusal(self, host: messages.HostSection, name: str) -> SectionFailed | None:
         """Return why a unit must not be applied: it needs the host's consent, and then the approvers."""
         unit = f"host.{name}"
         try:

@@ -36,7 +36,7 @@ from bettercompute.session.node.inputs import SpecHeld
 # How often the sections are reconciled without a new generation, because the host may have been changed by hand. If
 # nothing has changed, a reconciliation only reads a few files.
 RECONCILE_S: Final = 60.0
-_FIRST_KEYS_WAIT_S = 2.0
+_FIRST_KEYS_WAIT_S = 2.0  # see `_only_brings_first_keys`
 
 log = structlog.get_logger("bcd.desired")
 
@@ -90,8 +90,8 @@ class DesiredState:
         self.signed = hashlib.sha256(kept).digest() == signed_sha256
         """Whether the control plane has signed all of the stored spec. A spec may predate the start of signing."""
         self._due = asyncio.Event()
-        names = {"node_id": self._body.node_id, "trust_domain": self._body.trust_domain}
-        if recipient_mismatch(owner.node_id, owner.trust_domain, **names) is not None:
+        recipient = {"node_id": self._body.node_id, "trust_domain": self._body.trust_domain}
+        if recipient_mismatch(owner.node_id, owner.trust_domain, **recipient) is not None:
             # The stored spec is for the identity that this machine had before it joined again.
             self._body = messages.DesiredStateBody()
         if 0 < self._body.generation < owner.floor_generation:
@@ -232,7 +232,8 @@ class DesiredState:
         states = await asyncio.to_thread(self._reconcile_sections, body)
         # Keep the result even if a newer generation has arrived meanwhile. Otherwise a host whose spec changes often
         # would never report an applied generation.
-        changed, stuck_before = states != self.states, _stuck(self.states)
+        changed = states != self.states
+        stuck_before = _unconverged_reasons(self.states)
         self.states = states
         converged = all(state.convergence == messages.SECTION_CONVERGENCE_CONVERGED for state in states)
         if converged and body.generation > self.applied_generation:
@@ -245,7 +246,7 @@ class DesiredState:
             self.applied_generation = body.generation
             log.info("desired state applied", generation=body.generation)
             return True
-        if (stuck := _stuck(states)) and stuck != stuck_before:
+        if (stuck := _unconverged_reasons(states)) and stuck != stuck_before:
             log.warning("desired state does not converge", generation=body.generation, sections=stuck)
         return changed
 
@@ -300,7 +301,7 @@ class DesiredState:
         return states
 
 
-def _stuck(states: Sequence[messages.SectionState]) -> dict[str, str]:
+def _unconverged_reasons(states: Sequence[messages.SectionState]) -> dict[str, str]:
     """Return why each section has not converged, by its name, or by its field number if this bcd does not know it."""
     return {state.section or str(state.field_number): state.reason for state in states if state.reason}
 

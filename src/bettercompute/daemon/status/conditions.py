@@ -100,7 +100,7 @@ class StatusReporter:
         add: Callable[[messages.StatusReport], None] = lambda _: None,
     ) -> None:
         """`add` fills in what optional parts of the node report."""
-        self._add = add
+        self._add_optional_parts = add
         self._conditions = conditions
         self._meter = meter
         self._pressure = meter.read()
@@ -148,7 +148,7 @@ class StatusReporter:
             pressure=self._pressure,
             at_ms=self._now_ms(),
         )
-        self._add(report)
+        self._add_optional_parts(report)
         self._submit(StatusChanged(report))
 
 

@@ -23,7 +23,7 @@ class SystemdNotifier:
 
     def __init__(self, environment: Mapping[str, str]) -> None:
         address = environment.get("NOTIFY_SOCKET", "")
-        self._address = "\0" + address[1:] if address.startswith("@") else address
+        self._address = "\0" + address[1:] if address.startswith("@") else address  # "@" marks an abstract socket
         watchdog = environment.get("WATCHDOG_USEC", "")
         self.watchdog_s = (
             int(watchdog) / 1_000_000 * _WATCHDOG_SHARE if watchdog.isdecimal() and int(watchdog) else None

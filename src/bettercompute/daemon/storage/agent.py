@@ -120,9 +120,8 @@ class StorageAgent:
             await probes.converge(cluster, payload, result)
         if payload.lists_disks:
             page = await cluster.scan(DISKS, after=DISKS + payload.after_disk_id, limit=_PAGE_RECORDS + 1)
-            result.disks.extend(
-                disks.to_reported_disk(records.parse_disk(text)) for text in [*page.values()][:_PAGE_RECORDS]
-            )
+            texts = list(page.values())[:_PAGE_RECORDS]  # one more was read, only to learn whether a page follows
+            result.disks.extend(disks.to_reported_disk(records.parse_disk(text)) for text in texts)
             result.has_more = len(page) > _PAGE_RECORDS
         else:
             result.removed_disk_ids.extend(await self._empty_trash(cluster, payload.pool, fullness=pool.fullness))
@@ -155,7 +154,7 @@ class StorageAgent:
                 raise HandlerFailed("pool-full", "the pool is full, so no key can be tried: add OSDs, or delete disks")
             checks += await cluster.check()
         except HandlerFailed as failure:
-            name = "keys" if checks else "cluster"
+            name = "keys" if checks else "cluster"  # once "cluster" has passed, the failure belongs to the keys
             checks.append(
                 messages.HostCheck(name=name, outcome="failed", reason=failure.reason, message=failure.message)
             )

@@ -30,8 +30,8 @@ def for_host_key(grant: Grant, data_prefix: str = "") -> list[str]:
 
     `data_prefix` begins the names of the image's objects in a data pool, and is empty without one.
     """
-    where = f" network {ip_network(grant.address)}" if grant.address else ""
-    monitors, osds = _of_image(grant.image, data_prefix, where=where)
+    network_clause = f" network {ip_network(grant.address)}" if grant.address else ""
+    monitors, osds = _image_capabilities(grant.image, data_prefix, network_clause=network_clause)
     return ["mon", monitors, "osd", osds]
 
 
@@ -40,7 +40,7 @@ def for_agent_key(image: Image, data_prefix: str = "") -> list[str]:
 
     A host can forge the image's header. With these rights, a forged header cannot lead the agent to another image.
     """
-    monitors, osds = _of_image(image, data_prefix, where="")
+    monitors, osds = _image_capabilities(image, data_prefix, network_clause="")
     return ["mon", f'{monitors}, allow command "osd pool op unmanaged-snap"', "osd", osds]
 
 
@@ -52,15 +52,15 @@ def parse_grant(user: str, osds: str) -> Grant | None:
     return Grant(user=user, image=image, address=found["address"])
 
 
-def _of_image(image: Image, data_prefix: str, *, where: str) -> tuple[str, str]:
-    """Return the monitor and the OSD capabilities for an image. `where` is a `network` clause, or empty."""
+def _image_capabilities(image: Image, data_prefix: str, *, network_clause: str) -> tuple[str, str]:
+    """Return the monitor and the OSD capabilities for an image. With an empty clause, they hold from any address."""
     osds = [
-        f"allow rwx object_prefix rbd_data.{image.id}.{where}",
-        f"allow rwx object_prefix rbd_header.{image.id}{where}",
-        f"allow r class-read pool={image.pool} object_prefix rbd_id.{image.name}{where}",
+        f"allow rwx object_prefix rbd_data.{image.id}.{network_clause}",
+        f"allow rwx object_prefix rbd_header.{image.id}{network_clause}",
+        f"allow r class-read pool={image.pool} object_prefix rbd_id.{image.name}{network_clause}",
         # librbd reads the pool's settings at each open.
         f"allow class rbd metadata_list pool={image.pool} object_prefix rbd_info",
     ]
     if data_prefix:
-        osds.append(f"allow rwx object_prefix {data_prefix}{where}")
-    return f"allow service mon r{where}, allow service osd r{where}", ", ".join(osds)
+        osds.append(f"allow rwx object_prefix {data_prefix}{network_clause}")
+    return f"allow service mon r{network_clause}, allow service osd r{network_clause}", ", ".join(osds)

@@ -25,8 +25,9 @@ __all__: list[str] = []
 
 # A fence (a blocklist entry) must not expire while the host's VMs may still run. Ceph's default is an hour.
 _FENCE_S: Final = 10 * 365 * 86_400
-_REMOVAL_MS: Final = 30 * 60_000
-# A pool's status waits for the removal of deleted disks, so each attempt is short.
+_REMOVAL_TIMEOUT_MS: Final = 30 * 60_000
+# A pool's status waits for the removal of deleted disks, so each attempt is short. It searches a listing of the pool
+# for their objects for `_LISTING_MS`, and if that is not enough, removes objects by name for `_REMOVING_MS`.
 _LISTING_MS: Final = 60_000
 _REMOVING_MS: Final = 5 * 60_000
 # Ceph's default `nearfull` ratio for OSDs.
@@ -58,9 +59,11 @@ class CephCluster:
         if any(_is_near_quota(pool, usage_by_pool.get(name, {})) for name, pool in pools.items()):
             flags.add("nearfull")
         versions = re.findall(r"version (\d+)\.(\d+)\.(\d+)", " ".join(reply["mon versions"]))
+        oldest_version = min(versions, key=lambda parts: [int(part) for part in parts], default=())
         return PoolDescription(
+            # Each monitor's address for the protocol v2, or its first address if it has none.
             monitors=tuple(max(addresses, key=lambda each: each["type"] == "v2")["addr"] for addresses in monitors),
-            ceph_version=".".join(min(versions, key=lambda parts: [int(part) for part in parts], default=())),
+            ceph_version=".".join(oldest_version),
             osds=len(osds),
             used_bytes=usage.get("stored", 0),
             available_bytes=_available_bytes(pools[reply["data pool"]], usage),
@@ -118,7 +121,7 @@ class CephCluster:
         if found["id"] and not found["is_whole"]:
             # Either `rbd create` was killed, or another agent is still running it. Wait out its time limit.
             await asyncio.sleep(self.programs.answer_ms / 1000)
-            if found == await self.programs.call("find_image", name=name):
+            if found == await self.programs.call("find_image", name=name):  # unchanged, so it was killed
                 half_made = Image(pool=self.programs.pool, name=name, id=found["id"])
                 await self._remove({half_made: ()}, sizes_bytes={}, listing_ms=0)
                 outcome = await self.programs.run(*create)
@@ -141,7 +144,7 @@ class CephCluster:
     async def grow_image(self, image: Image, *, size_bytes: int) -> None:
         """Grow an image to at least `size_bytes`."""
         resize = ("rbd", "resize", "--no-progress", image.name, "--size", f"{size_bytes}B")
-        outcome = await self.programs.run(*resize, login=await self._login(image))
+        outcome = await self.programs.run(*resize, login=await self._agent_login(image))
         # It also fails if the image is large enough already.
         if outcome.exit_code and (await self.programs.call("find_image", name=image.name))["size_bytes"] < size_bytes:
             raise failure(outcome)
@@ -153,9 +156,8 @@ class CephCluster:
     async def watchers(self, image: Image) -> frozenset[str]:
         """Return the IP addresses that have an image open, without opening it."""
         outcome = await replace(self.programs, pool=image.pool).run("rados", "listwatchers", f"rbd_header.{image.id}")
-        if outcome.exit_code and not re.search(
-            rf"error listing watchers .*\({errno.ENOENT}\)".encode(), outcome.stderr
-        ):
+        missing_image_error = rf"error listing watchers .*\({errno.ENOENT}\)".encode()
+        if outcome.exit_code and not re.search(missing_image_error, outcome.stderr):
             raise failure(outcome)
         return answers.parse_addresses(outcome.stdout.decode(errors="replace"))
 
@@ -166,7 +168,7 @@ class CephCluster:
 
     async def create_snapshot(self, image: Image, name: str) -> int:
         """Take a snapshot, and return its number."""
-        login = await self._login(image)
+        login = await self._agent_login(image)
         outcome = await self.programs.run("rbd", "snap", "create", "--no-progress", f"{image.name}@{name}", login=login)
         if (number := (await self._snapshots(image, login)).get(name)) is None:
             raise failure(outcome)
@@ -174,7 +176,7 @@ class CephCluster:
 
     async def remove_snapshot(self, image: Image, number: int) -> None:
         """Remove a snapshot, unless it is gone."""
-        login = await self._login(image)
+        login = await self._agent_login(image)
         remove = ("rbd", "snap", "rm", image.name, "--snap-id", str(number))
         outcome = await self.programs.run(*remove, login=login)
         if outcome.exit_code and number in (await self._snapshots(image, login)).values():
@@ -182,7 +184,9 @@ class CephCluster:
 
     async def grant(self, grant: Grant) -> str:
         """Make a host's key."""
-        return await self._key(grant.user, capabilities.for_host_key(grant, await self._data_prefix(grant.image)))
+        return await self._get_or_create_key(
+            grant.user, capabilities.for_host_key(grant, await self._data_prefix(grant.image))
+        )
 
     async def revoke(self, user: str) -> None:
         """Delete a key."""
@@ -216,13 +220,13 @@ class CephCluster:
     async def _data_prefix(self, image: Image) -> str:
         return str((await self.programs.call("data_of", image_id=image.id))["prefix"])
 
-    async def _key(self, user: str, rights: list[str]) -> str:
+    async def _get_or_create_key(self, user: str, rights: list[str]) -> str:
         return str((await self._ask("auth get-or-create-key", entity=f"client.{user}", caps=rights))["key"])
 
-    async def _login(self, image: Image) -> Login:
+    async def _agent_login(self, image: Image) -> Login:
         """Return the agent's own key for an image. It never leaves the agent, and is deleted with the image."""
         rights = capabilities.for_agent_key(image, await self._data_prefix(image))
-        return Login(image.agents_user, await self._key(image.agents_user, rights))
+        return Login(image.agents_user, await self._get_or_create_key(image.agents_user, rights))
 
     async def _snapshots(self, image: Image, login: Login) -> dict[str, int]:
         listed = await self.programs.output("rbd", "snap", "ls", image.name, "--format", "json", login=login)
@@ -231,7 +235,7 @@ class CephCluster:
     async def _remove(
         self, images: Mapping[Image, Collection[int]], *, sizes_bytes: Mapping[Image, int], listing_ms: int
     ) -> None:
-        """Remove images. One that is not in `sizes_bytes` has never had data."""
+        """Remove images, each with its snapshot numbers. An image that is not in `sizes_bytes` has never had data."""
         listed = [
             {
                 "name": image.name,
@@ -243,7 +247,11 @@ class CephCluster:
             for image, numbers in images.items()
         ]
         if not await self.programs.call(
-            "remove_images", images=listed, listing_ms=listing_ms, removing_ms=_REMOVING_MS, timeout_ms=_REMOVAL_MS
+            "remove_images",
+            images=listed,
+            listing_ms=listing_ms,
+            removing_ms=_REMOVING_MS,
+            timeout_ms=_REMOVAL_TIMEOUT_MS,
         ):
             raise HandlerFailed("unfinished", "the images have many objects, and the next attempt removes more of them")
         for image in images:

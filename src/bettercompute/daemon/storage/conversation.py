@@ -40,9 +40,10 @@ class ChildProcessClient:
             try:
                 child.writer.write(line + b"\n")
                 with contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
-                    answer, self._idle = await child.reader.readuntil(b"\n"), child
+                    answer = await child.reader.readuntil(b"\n")
+                    self._idle = child
                     return ProgramOutcome(0, answer, b"")
-                return await child.running
+                return await child.running  # the socket closed before the answer, so the child has exited
             except asyncio.LimitOverrunError:
                 return ProgramOutcome(0, b"", b"", truncated=True)
             finally:

@@ -64,7 +64,7 @@ async def converge(
     await change.check_closed(record)
     leftover_users = await change.check_keys(record)
 
-    claim = _claim(record, wanted, now_ms=now_ms)
+    claim = _new_claim(record, wanted, now_ms=now_ms)
     if not await change.write(claim):
         raise RecordConflict
     for user in sorted({*leftover_users, *(holder.user for holder in wanted.holders if holder.released)}):
@@ -73,12 +73,13 @@ async def converge(
     ends_migration = 0 < len(_live(wanted.holders)) < len(_live(record.holders))
     if record.image_id and ends_migration:
         await cluster.revoke(records.image_of(payload.pool, record).agents_user)
-    await change.shape_image(claim)
-    image, keys = records.image_of(payload.pool, claim), {}
+    await change.create_or_grow_image(claim)
+    image = records.image_of(payload.pool, claim)
+    keys = {}
     for holder in _live(wanted.holders):
         keys[holder.user] = await cluster.grant(Grant(user=holder.user, image=image, address=holder.address))
-    if not await change.write(claim):
-        await change.take_back_keys()
+    if not await change.write(claim):  # the last write, which finds out whether another command has come in between
+        await change.revoke_late_keys()
         raise RecordConflict
 
     result = _with_holders(claim, wanted.holders)
@@ -124,8 +125,9 @@ class _DiskUpdate:
 
     async def confirm_removed(self, record: messages.StorageDisk, *, now_ms: int) -> messages.StorageDiskResult:
         """Answer for a disk whose image is gone, or was never made."""
-        gone = _with_holders(record if record.removed else _claim(record, self.wanted, now_ms=now_ms), ())
-        gone.serial, gone.removed = self.wanted.serial, True
+        gone = _with_holders(record if record.removed else _new_claim(record, self.wanted, now_ms=now_ms), ())
+        gone.serial = self.wanted.serial
+        gone.removed = True
         if not await self.write(gone):
             raise RecordConflict
         return messages.StorageDiskResult(disk=_with_holders(gone, self.wanted.holders))
@@ -166,7 +168,7 @@ class _DiskUpdate:
             raise _refusal("unexpected-holder", why, record)
         return users
 
-    async def shape_image(self, claim: messages.StorageDisk) -> None:
+    async def create_or_grow_image(self, claim: messages.StorageDisk) -> None:
         """Make or grow the image, and note its id and size in `claim`."""
         size_bytes = self.wanted.size_bytes
         if not claim.image_id:
@@ -178,7 +180,7 @@ class _DiskUpdate:
             await self.cluster.grow_image(records.image_of(self.pool, claim), size_bytes=size_bytes)
             claim.size_bytes = size_bytes
 
-    async def take_back_keys(self) -> None:
+    async def revoke_late_keys(self) -> None:
         """Delete the keys that a release or a fence has missed, because this attempt made them too late."""
         stored = await self.cluster.read(self.stored)
         holders = {holder.user for holder in _live(records.parse_disk(stored[self.name]).holders)}
@@ -188,7 +190,8 @@ class _DiskUpdate:
 
 
 def _validate_payload(payload: messages.StorageDiskPayload) -> None:
-    disk, live = payload.disk, _live(payload.disk.holders)
+    disk = payload.disk
+    live = _live(disk.holders)
     if not is_uuid(disk.disk_id) or not disk.serial or not (disk.size_bytes or disk.deleted):
         raise HandlerFailed("bad-request", "a disk needs a UUID, a serial and a size")
     distinct_valid_users = {holder.user for holder in disk.holders if _USER.fullmatch(holder.user)}
@@ -220,14 +223,17 @@ def _check_against_record(record: messages.StorageDisk, wanted: messages.Storage
             raise _refusal("unexpected-holder", why, record)
 
 
-def _claim(record: messages.StorageDisk, wanted: messages.StorageDisk, *, now_ms: int) -> messages.StorageDisk:
+def _new_claim(record: messages.StorageDisk, wanted: messages.StorageDisk, *, now_ms: int) -> messages.StorageDisk:
     """Return the record of the wanted state, keeping the current values of the fields that the agent owns."""
     named = {holder.user for holder in wanted.holders}
+    # A recorded holder that the command does not name is released: `_check_against_record` has refused any other.
     released = [holder for holder in record.holders if holder.user not in named]
     released += [holder for holder in wanted.holders if holder.released]
     claim = _with_holders(wanted, [*released[-_RELEASED_KEPT:], *_live(wanted.holders)])
     del claim.snapshots[:]  # they have a record of their own
-    claim.image_id, claim.removed, claim.size_bytes = record.image_id, False, record.size_bytes or wanted.size_bytes
+    claim.image_id = record.image_id
+    claim.removed = False
+    claim.size_bytes = record.size_bytes or wanted.size_bytes
     is_in_trash = wanted.deleted and not _live(wanted.holders)
     claim.deleted_at_ms = (record.deleted_at_ms or now_ms) if is_in_trash else 0
     return claim

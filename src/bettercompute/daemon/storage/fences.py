@@ -67,11 +67,13 @@ class Fences:
         A new fence is first recorded as `FENCING`, then carried out, and then recorded as `FENCED`. If the address has
         a fence already, that fence takes the requested number and is carried out again, without a wait.
         """
-        requested, name = payload.fence, _name(payload.fence)
+        requested = payload.fence
+        name = _validated_record_name(requested)
         # Remove the series of earlier checks, so that any failure restarts the wait. A successful check puts it back.
         earlier = self.reset_watcher_checks(payload)
         stored = await cluster.read([name, RECENT_FENCES])
-        record, changes = records.parse_fence(stored[name]), {}
+        record = records.parse_fence(stored[name])
+        changes = {}
         if record.should_block and requested.number < record.fence.number:
             raise HandlerFailed("stale", f"{requested.address} has a newer fence: run `pools scan`")
         if not record.should_block:
@@ -103,7 +105,8 @@ class Fences:
         self, cluster: Cluster, payload: messages.StorageFencePayload, earlier: _WatcherChecks | None
     ) -> str:
         """Check a host's watchers. Return `watched` or `waiting`, or an empty text if the host may be fenced."""
-        requested, began_ms = payload.fence, self.clock.monotonic_ms()
+        requested = payload.fence
+        began_ms = self.clock.monotonic_ms()
         if await _is_watching(cluster, requested.address):
             return "watched"
         ended_ms = self.clock.monotonic_ms()
@@ -130,7 +133,8 @@ class Fences:
 
 async def unfence(cluster: Cluster, payload: messages.StorageFencePayload) -> messages.StorageFenceResult:
     """Lift the fence with the payload's number; raises `HandlerFailed` or `RecordConflict`."""
-    requested, name = payload.fence, _name(payload.fence)
+    requested = payload.fence
+    name = _validated_record_name(requested)
     text = (await cluster.read([name]))[name]
     record = records.parse_fence(text)
     if record.should_block:
@@ -154,11 +158,11 @@ async def list_and_reapply_fences(cluster: Cluster) -> list[messages.StorageFenc
     fences = [record for record in found if record.state is not FenceState.LIFTED]
     for record in fences:
         if record.should_block:
-            await _follow_record(cluster, record.fence.address, assume_blocked=False)
+            await _sync_blocklist(cluster, record.fence.address, assume_blocked=False)
     return [record.fence for record in fences]
 
 
-def _name(fence: messages.StorageFence) -> str:
+def _validated_record_name(fence: messages.StorageFence) -> str:
     records.check_address(fence.address)
     if not fence.number:
         raise HandlerFailed("bad-request", "a fence needs a number")
@@ -180,7 +184,9 @@ async def _is_watching(cluster: Cluster, address: str) -> bool:
 
 async def _complete(cluster: Cluster, pool: messages.StoragePool, record: FenceRecord) -> messages.StorageFenceResult:
     """Carry out a fence that is recorded."""
-    fence, name, text = record.fence, FENCES + record.fence.address, record.text
+    fence = record.fence
+    name = FENCES + fence.address
+    stored_text = record.text  # `record.text` changes below, with `fence.disk_ids`
     await cluster.block(fence.address)
     grants = [
         grant
@@ -190,30 +196,32 @@ async def _complete(cluster: Cluster, pool: messages.StoragePool, record: FenceR
     # Record the disks before deleting their keys, because only the keys name them. If that write succeeds, no other
     # command has changed the fence, so the keys may be deleted.
     fence.disk_ids[:] = sorted({*fence.disk_ids, *(grant.image.name.removeprefix("bc-") for grant in grants)})
-    if await cluster.commit({name: record.text}, expected={name: text}):
+    if await cluster.commit({name: record.text}, expected={name: stored_text}):
         for grant in grants:
             await cluster.revoke(grant.user)
         if await cluster.commit({name: replace(record, state=FenceState.FENCED).text}, expected={name: record.text}):
             return messages.StorageFenceResult(outcome="fenced", fence=fence)
-    await _follow_record(cluster, fence.address, assume_blocked=True)
+    # Another command has changed the record, and may have lifted the fence before `block` above took effect.
+    await _sync_blocklist(cluster, fence.address, assume_blocked=True)
     raise RecordConflict
 
 
 async def _lift(cluster: Cluster, requested: messages.StorageFence, text: str) -> messages.StorageFenceResult:
     """Finish lifting a fence, and record the requested number as used, so that no late command fences with it."""
-    name, record = FENCES + requested.address, records.parse_fence(text)
+    name = FENCES + requested.address
+    record = records.parse_fence(text)
     if record.state is FenceState.LIFTING:
         await cluster.unblock(requested.address)
     newest = requested if requested.number > record.fence.number else record.fence
     if not await cluster.commit({name: FenceRecord(FenceState.LIFTED, newest).text}, expected={name: text}):
         if record.state is FenceState.LIFTING:
-            await _follow_record(cluster, requested.address, assume_blocked=False)
+            await _sync_blocklist(cluster, requested.address, assume_blocked=False)
         raise RecordConflict
     is_recorded_fence = requested.number == record.fence.number
     return messages.StorageFenceResult(outcome="lifted", fence=record.fence if is_recorded_fence else requested)
 
 
-async def _follow_record(cluster: Cluster, address: str, *, assume_blocked: bool) -> None:
+async def _sync_blocklist(cluster: Cluster, address: str, *, assume_blocked: bool) -> None:
     """Make the blocklist agree with the record, which another command may have changed meanwhile.
 
     `assume_blocked` is the state that the blocklist is assumed to have, usually because this command has just set it.

@@ -25,6 +25,7 @@ from typing import Any
 __all__: list[str] = []
 
 _RECORDS = "bc_records"
+# The prefixes of two records of an image: the id of its data pool, and how many of its objects are still to be removed.
 _DATA_POOLS = "data-pool/"
 _OBJECTS_LEFT = "objects-left/"
 _DIRECTORY = "rbd_directory"
@@ -79,7 +80,7 @@ class _Pool:
 
     def record_data_pool(self, image_id: str) -> None:
         """Copy the data pool from a new image's header, which its host can forge later."""
-        if stated := self._values(f"rbd_header.{image_id}", ["data_pool_id"]).get("data_pool_id"):
+        if stated := self._omap_values(f"rbd_header.{image_id}", ["data_pool_id"]).get("data_pool_id"):
             name = _DATA_POOLS + image_id
             self.commit({name: str(int.from_bytes(stated[:8], "little", signed=True))}, {name: ""})
 
@@ -98,7 +99,7 @@ class _Pool:
         return {entry["entity"]: entry["caps"].get("osd", "") for entry in entries if ".bc-" in entry["entity"]}
 
     def read(self, names: list[str]) -> dict[str, str]:
-        return {name: value.decode() for name, value in self._values(_RECORDS, names).items()}
+        return {name: value.decode() for name, value in self._omap_values(_RECORDS, names).items()}
 
     def scan(self, prefix: str, after: str, limit: int) -> dict[str, str]:
         found: dict[str, str] = {}
@@ -133,10 +134,11 @@ class _Pool:
 
     def find_image(self, name: str) -> dict[str, Any]:
         """Look in the directory, which no host can write. `rbd create` writes it first, the header last."""
-        entry = self._values(_DIRECTORY, [f"name_{name}"]).get(f"name_{name}", b"")
+        entry = self._omap_values(_DIRECTORY, [f"name_{name}"]).get(f"name_{name}", b"")
         image_id = entry[4:].decode()  # Ceph encodes a string after a length of 4 bytes
-        header = self._values(f"rbd_header.{image_id}", ["size", "object_prefix"])
-        size, prefix = header.get("size", b"")[:8], header.get("object_prefix", b"")[4:100].decode(errors="replace")
+        header = self._omap_values(f"rbd_header.{image_id}", ["size", "object_prefix"])
+        size = header.get("size", b"")[:8]
+        prefix = header.get("object_prefix", b"")[4:100].decode(errors="replace")
         return {"id": image_id, "is_whole": bool(size), "size_bytes": int.from_bytes(size, "little"), "prefix": prefix}
 
     def remove_images(self, images: list[dict[str, Any]], *, listing_ms: int, removing_ms: int) -> bool:
@@ -165,22 +167,22 @@ class _Pool:
         for name, count in counts.items():
             self.commit({name: str(count)}, {name: ""})  # an earlier call's record stays
         self.remove_objects(f"rbd_header.{image['id']}" for image in images)
-        is_listed = listing_ms > 0 and all(
+        is_removed_by_listing = listing_ms > 0 and all(
             self._open(name).remove_by_listing(tuple(pool_prefixes), listing_ms=listing_ms)
             for name, pool_prefixes in prefixes.items()
         )
-        if not (is_listed or self._remove_by_name(images, removing_ms=removing_ms)):
+        if not (is_removed_by_listing or self._remove_by_name(images, removing_ms=removing_ms)):
             return False
         for image in images:
             keys = [f"id_{image['id']}"]
-            if self.find_image(image["name"])["id"] == image["id"]:
+            if self.find_image(image["name"])["id"] == image["id"]:  # otherwise the name is gone, or another image's
                 self.remove_objects([f"rbd_id.{image['name']}"])
                 keys.append(f"name_{image['name']}")
             with self._rados.WriteOpCtx() as operation, _Ignoring(errno.ENOENT):
                 self._pool.remove_omap_keys(operation, tuple(keys))
                 self._pool.operate_write_op(operation, _DIRECTORY, flags=_EVEN_IF_FULL)
         if counts:
-            self.commit(dict.fromkeys(counts, ""), {})
+            self.commit(dict.fromkeys(counts, ""), {})  # deletes these records
         return True
 
     def remove_by_listing(self, prefixes: tuple[str, ...], *, listing_ms: int) -> bool:
@@ -258,7 +260,7 @@ class _Pool:
 
     def _count_data_objects(self, image_id: str, size_bytes: int) -> int:
         """Return how many data objects an image can have. A forged header changes that only within bounds."""
-        header = self._values(f"rbd_header.{image_id}", ["order", "stripe_count"])
+        header = self._omap_values(f"rbd_header.{image_id}", ["order", "stripe_count"])
         order = int.from_bytes(header.get("order", b"")[:1], "little")
         stripe_count = min(int.from_bytes(header.get("stripe_count", b"")[:8], "little"), _STRIPE_COUNT_MAX) or 1
         # A striped image spreads its data over sets of `stripe_count` objects.
@@ -267,9 +269,12 @@ class _Pool:
 
     def _remove_by_name(self, images: list[dict[str, Any]], *, removing_ms: int) -> bool:
         """Remove each image's objects from its end, and record how many are left. Return whether all are gone."""
-        deadline_s, is_late = time.monotonic() + removing_ms / 1000, False
+        deadline_s = time.monotonic() + removing_ms / 1000
+        is_late = False
         for image in images:
-            prefix, record, data = f"rbd_data.{image['id']}.", _OBJECTS_LEFT + image["id"], self.data_of(image["id"])
+            prefix = f"rbd_data.{image['id']}."
+            record = _OBJECTS_LEFT + image["id"]
+            data = self.data_of(image["id"])
             self.remove_objects(prefix + suffix for suffix in image["suffixes"])
             if not data["pool"]:  # it was deleted
                 continue
@@ -303,7 +308,9 @@ class _Pool:
     def _default_data_pool(self) -> str:
         """Return where new images keep their data. A wrong name fails `rbd create`, but must not stop a fence."""
         key = "metadata_conf_rbd_default_data_pool"
-        name = self._values("rbd_info", [key]).get(key, b"").decode() or self._cluster.conf_get("rbd_default_data_pool")
+        name = self._omap_values("rbd_info", [key]).get(key, b"").decode() or self._cluster.conf_get(
+            "rbd_default_data_pool"
+        )
         return str(name) if name and self._cluster.pool_exists(name) else self._name
 
     def _write_and_remove(self, pool_name: str, prefix: str) -> None:
@@ -314,10 +321,10 @@ class _Pool:
     def _remove_snapshot(self, pool_name: str, number: int) -> None:
         self._cluster.open_ioctx(pool_name).remove_self_managed_snap(number)
 
-    def _blocklist(self, verb: str, address: str, **more: float) -> None:
-        self.ask({"prefix": "osd blocklist", "blocklistop": verb, "addr": address, **more})
+    def _blocklist(self, verb: str, address: str, **options: float) -> None:
+        self.ask({"prefix": "osd blocklist", "blocklistop": verb, "addr": address, **options})
 
-    def _values(self, object_name: str, keys: list[str]) -> dict[str, bytes]:
+    def _omap_values(self, object_name: str, keys: list[str]) -> dict[str, bytes]:
         with self._rados.ReadOpCtx() as operation, _Ignoring(errno.ENOENT):
             values, _ = self._pool.get_omap_vals_by_keys(operation, tuple(keys))
             self._pool.operate_read_op(operation, object_name)

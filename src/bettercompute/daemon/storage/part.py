@@ -23,7 +23,7 @@ __all__: list[str] = []
 
 
 class StoragePart:
-    """Gives each command the cluster of the current configuration. It does nothing between commands."""
+    """An `OptionalPart` that gives each command the configured cluster. It does nothing between commands."""
 
     def __init__(self, *, clock: Clock, keeps_trash: Callable[[], bool], backend: StorageBackend | None = None) -> None:
         self._settings = StorageSettings()
@@ -54,8 +54,9 @@ class StoragePart:
             | messages.StorageCheckPayload
             | messages.StorageFencePayload,
         ), "the kind table names the payload"
-        run, ceph_pool = partial(self._agent.run, context.kind, payload), payload.pool.ceph_pool
-        if self._backend is not None:
+        run = partial(self._agent.run, context.kind, payload)
+        ceph_pool = payload.pool.ceph_pool
+        if self._backend is not None:  # a simulation has supplied its own cluster
             return await run(self._backend.open(ceph_pool))
         if self._settings.simulated is not None:
             return await run(SimulatedCluster(FolderCeph(self._clock, self._settings.simulated), ceph_pool))

@@ -42,17 +42,18 @@ async def converge(
         if unwanted := [grant for address, grant in existing.items() if address not in wanted]:
             # Delete the keys last, because a retry finds the images only through their keys.
             sizes_bytes = {grant.image: pool_probes.SIZE_BYTES for grant in unwanted}
-            await cluster.remove_images(dict.fromkeys(sizes_bytes, ()), sizes_bytes=sizes_bytes)
+            await cluster.remove_images(dict.fromkeys(sizes_bytes, ()), sizes_bytes=sizes_bytes)  # no snapshots
             for grant in unwanted:
                 await cluster.revoke(grant.user)
-        for address, known_id in wanted.items():
+        for address, known_key_id in wanted.items():
             records.check_address(address)
             image = await cluster.probe_image(address)
             grant = Grant(user=pool_probes.user(image.id), image=image, address=address)
-            if (old := existing.get(address)) is not None and (old != grant or not known_id):
+            # Replace the host's key if it opens an earlier image, or if the control plane has no key for the host.
+            if (old := existing.get(address)) is not None and (old != grant or not known_key_id):
                 await cluster.revoke(old.user)
             key = await cluster.grant(grant)
-            if (key_id := hashlib.sha256(key.encode()).hexdigest()[:16]) != known_id:
+            if (key_id := hashlib.sha256(key.encode()).hexdigest()[:16]) != known_key_id:
                 sealed_key = pool_keys.seal(seal_to, key, user=grant.user)
                 result.probes.add(address=address, key_id=key_id, image_id=image.id, sealed_key=sealed_key)
             if len(result.probes) == _CHANGED_MAX:

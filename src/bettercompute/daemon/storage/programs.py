@@ -72,8 +72,8 @@ class CephPrograms:
         request = {
             "config": str(self.settings.config),
             "user": login.user if login else self.settings.user,
-            # Half of our timeout, so that the child can report that no monitor answers.
             "settings": {
+                # Half of our timeout, in seconds, so that the child can report that no monitor answers.
                 "client_mount_timeout": str(self.answer_ms // 2000),
                 **({"key": login.key} if login else keyring),
             },
@@ -131,6 +131,7 @@ class CephPrograms:
             raise HandlerFailed("not-configured", f"{argv[0]} cannot be run ({error.strerror}): {_INSTALL}") from None
 
     def _explain(self, stage: str, number: int, error: str) -> HandlerFailed:
+        """Word an error of `librados_child`. `stage` is the step that has failed there, and `number` is the errno."""
         config, user = self.settings.config, f"client.{self.settings.user}"
         if stage == "library":
             return HandlerFailed("not-configured", f"Ceph's Python module cannot be loaded ({error}): {_INSTALL}")
@@ -167,13 +168,14 @@ async def _run_with_retries(
     Such a crash says nothing about Ceph: the work may be done or not.
     """
     while True:
-        outcome, runs = await run(), runs - 1
+        outcome = await run()
+        runs -= 1
         # `librados_child` kills itself with SIGALRM when a request times out.
         if outcome.timed_out or outcome.exit_code == -signal.SIGALRM:
             raise CephTimeout(f"Ceph has not answered within {timeout_ms // 1000} s: look at `ceph health detail`")
         if outcome.truncated:
             raise HandlerFailed("ceph-failed", f"Ceph's answer is larger than {_OUTPUT_BYTES_MAX >> 20} MiB")
-        if outcome.exit_code >= 0:
+        if outcome.exit_code >= 0:  # no signal has killed it
             return outcome
         if not runs:
             raise CephTimeout(

@@ -67,7 +67,8 @@ class SimulatedCluster:
         """Return a page of records."""
         async with self._call() as state:
             records = sorted(self._records(state).items())
-            return dict([(name, text) for name, text in records if name.startswith(prefix) and name > after][:limit])
+            matching = [(name, text) for name, text in records if name.startswith(prefix) and name > after]
+            return dict(matching[:limit])
 
     async def commit(self, changes: Mapping[str, str], *, expected: Mapping[str, str]) -> bool:
         """Compare and write records."""
@@ -124,9 +125,8 @@ class SimulatedCluster:
         """Remove a snapshot unless it is gone."""
         async with self._call() as state:
             if (found := state.images.get(image.name)) is not None:
-                for name in [
-                    name for name, snapshot_number in found.snapshot_numbers.items() if snapshot_number == number
-                ]:
+                names = [name for name, snapshot_number in found.snapshot_numbers.items() if snapshot_number == number]
+                for name in names:
                     del found.snapshots[name], found.snapshot_numbers[name]
 
     async def grant(self, grant: Grant) -> str:
@@ -175,13 +175,13 @@ class SimulatedCluster:
 
     @contextlib.asynccontextmanager
     async def _call(self, *, needs_space: bool = False) -> AsyncIterator[CephState]:
-        await self._simulate_latency(needs_space=needs_space)
+        await self._wait_until_responsive(needs_space=needs_space)
         with self._ceph.now() as state:
             yield state
         # The reply can be late too, so a call may time out after it has taken effect.
-        await self._simulate_latency(needs_space=False)
+        await self._wait_until_responsive(needs_space=False)
 
-    async def _simulate_latency(self, *, needs_space: bool) -> None:
+    async def _wait_until_responsive(self, *, needs_space: bool) -> None:
         if not await self._ceph.waits_for(lambda state: not (state.stalled or (needs_space and state.full))):
             raise CephTimeout("the simulated cluster has not answered: it is stalled or full")
 

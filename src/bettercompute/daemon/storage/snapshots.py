@@ -32,11 +32,12 @@ log = structlog.get_logger("bcd")
 _NUMBERS: Final = "snapshot-number/"
 # Stored as the owner of a number that two disks claim. Neither may then remove that snapshot.
 _CONTESTED: Final = "contested"
-_KEPT_MS: Final = 86_400_000
 # A revert first takes a snapshot with which it can be undone. If destroying a disk needs an approval (`keeps_trash`),
-# such snapshots are kept for `_KEPT_MS` after their deletion, but only this many. The oldest are kept, because a
-# customer can revert any number of times, and only the first snapshot has the good state from before all reverts.
-_KEPT_MAX: Final = 3
+# such snapshots are kept this long after their deletion.
+_REVERT_RETENTION_MS: Final = 86_400_000
+# The oldest are kept, because a customer can revert any number of times, and only the first snapshot has the good state
+# from before all reverts.
+_RETAINED_REVERTS_MAX: Final = 3
 _RECORDED_MAX: Final = 2 * pool_snapshots.PER_DISK_MAX
 
 
@@ -59,15 +60,16 @@ async def converge(
             await change.remove(snapshot)
     except HandlerFailed as failure:
         log.warning("a disk's snapshots could not be changed yet", image=image.name, why=failure.message)
-    return list(records.parse_disk(change.text).snapshots)
+    return list(records.parse_disk(change.text).snapshots)  # not `change.record`, which may have unstored changes
 
 
 def _retained_reverts(snapshots: Iterable[messages.StorageSnapshot], *, now_ms: int) -> set[str]:
-    """Return the names of the deleted snapshots that stay for now, because they can undo a revert: see `_KEPT_MAX`."""
+    """Return the names of the deleted snapshots that stay for now, because they can undo a revert."""
     reverts = [
         snapshot for snapshot in snapshots if snapshot.deleted and snapshot.name.startswith(pool_snapshots.REVERT)
     ]
-    return {revert.name for revert in reverts[:_KEPT_MAX] if now_ms - revert.deleted_at_ms < _KEPT_MS}
+    oldest = reverts[:_RETAINED_REVERTS_MAX]
+    return {revert.name for revert in oldest if now_ms - revert.deleted_at_ms < _REVERT_RETENTION_MS}
 
 
 async def list_owned_snapshot_numbers(cluster: Cluster, disk_ids: Collection[str]) -> dict[str, list[int]]:
@@ -102,7 +104,8 @@ class _SnapshotUpdate:
 
     async def claim(self, wanted: Collection[messages.StorageSnapshot], *, now_ms: int) -> None:
         """Record what is to be taken and removed. A snapshot that the command leaves out stays."""
-        known, last_serial = {snapshot.name: snapshot for snapshot in self.record.snapshots}, self.record.serial
+        known = {snapshot.name: snapshot for snapshot in self.record.snapshots}
+        last_serial = self.record.serial
         for requested in wanted:
             self.record.serial = max(self.record.serial, requested.serial)
             recorded = known.get(requested.name)
@@ -110,9 +113,9 @@ class _SnapshotUpdate:
                 recorded.deleted, recorded.deleted_at_ms = True, now_ms
             # Never take a name twice. A restored database asks for old names again, and an incremental backup from
             # such a retaken snapshot would miss writes.
-            # `subject_of` is empty for a name that does not have the form of our snapshots' names.
-            is_new = recorded is None and requested.serial > last_serial and pool_snapshots.subject_of(requested.name)
-            if is_new and not requested.deleted and len(known) < _RECORDED_MAX:
+            is_new = recorded is None and requested.serial > last_serial
+            is_new_and_well_named = is_new and bool(pool_snapshots.subject_of(requested.name))
+            if is_new_and_well_named and not requested.deleted and len(known) < _RECORDED_MAX:
                 newest = await self.cluster.newest_snapshot_number(self.image)
                 known[requested.name] = self.record.snapshots.add(
                     name=requested.name, serial=requested.serial, after_number=newest
@@ -150,7 +153,9 @@ class _SnapshotUpdate:
         await self._write({name: ""} if is_own else {}, expected={})
 
     async def _write(self, changes: dict[str, str], *, expected: dict[str, str]) -> None:
-        name, text = SNAPSHOTS + self.disk_id, records.serialize_disk(self.record)
+        """Store `self.record`, together with `changes` to other records. Raises `RecordConflict`."""
+        name = SNAPSHOTS + self.disk_id
+        text = records.serialize_disk(self.record)
         if not await self.cluster.commit(changes | {name: text}, expected=expected | {name: self.text}):
             raise RecordConflict
         self.text = text

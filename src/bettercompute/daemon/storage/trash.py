@@ -30,9 +30,11 @@ async def purge_disks(cluster: Cluster, pool: messages.StoragePool, *, now_ms: i
     for index, (trash_name, disk_id) in enumerate(trash_records.items()):
         disk = records.parse_disk(stored[DISKS + disk_id])
         is_due = now_ms - disk.deleted_at_ms >= RETENTION_MS or (needs_space and index < _REMOVED_EARLY_MAX)
+        # Another command may have brought the disk back since the scan. Then its trash name differs.
+        is_still_in_trash = trash_name == records.trash_name(disk)
         # A disk without an image id has an unfinished delete command. The retry of that command finds out whether an
         # image exists. A disk that is `removed` but still in the trash is left from an unfinished purge.
-        if trash_name == records.trash_name(disk) and disk.image_id and (disk.removed or is_due):
+        if is_still_in_trash and disk.image_id and (disk.removed or is_due):
             disk.removed = True
             to_remove[trash_name] = disk
     if not to_remove:

@@ -45,8 +45,9 @@ async def allowed_addresses(request: TcpRequest, *, settings: AccessSettings) ->
     destination = authority_of(request.host, request.port)
     allowed, refusals = [], []
     for resolved in await _resolve(request.host, request.port, destination=destination):
+        _family, socket_address = resolved
         try:
-            check_tcp(settings, resolved[1][0], request.port)
+            check_tcp(settings, socket_address[0], request.port)
         except Refused as refusal:
             refusals.append(refusal)
         else:
@@ -65,6 +66,7 @@ async def tunnel_ssh(stream: TunnelStream, request: SshRequest, *, server: str) 
 
 
 def _refuse_instance(instance: str) -> None:
+    """Refuse a request that names an instance. Tunnels into instances belong to the module `instances`."""
     if instance:
         raise refuse_tunnel(TunnelReason.NOT_ALLOWED, f"a tunnel into the instance {instance[:100]!a} cannot end here")
 
@@ -85,7 +87,8 @@ async def _resolve(host: str, port: int, *, destination: str) -> list[_Address]:
 
 async def _connect(addresses: Sequence[_Address], *, destination: str) -> socket.socket:
     """Return a connection to the first address that answers."""
-    loop, errors = asyncio.get_running_loop(), []
+    loop = asyncio.get_running_loop()
+    errors: list[OSError] = []
     for family, address in addresses:
         try:
             connection = socket.socket(family, socket.SOCK_STREAM)

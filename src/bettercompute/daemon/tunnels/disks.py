@@ -36,18 +36,18 @@ class ImportingInstances(Protocol):
 
 
 async def tunnel_disk(
-    stream: TunnelStream, request: DiskRequest, entry: messages.InstanceSpec, hosted: ImportingInstances
+    stream: TunnelStream, request: DiskRequest, spec: messages.InstanceSpec, hosted: ImportingInstances
 ) -> messages.TunnelClosed:
     """Run a request to its end. Raises a `refuse_tunnel` error."""
     try:
-        await hosted.write_disk(entry.allocation_id, request, _StreamLine(stream))
+        await hosted.write_disk(spec.allocation_id, request, _StreamLine(stream))
     except ConnectionError:
-        raise refuse_tunnel(TunnelReason.LOST, f"{entry.name}: something has ended the host's qemu-nbd") from None
+        raise refuse_tunnel(TunnelReason.LOST, f"{spec.name}: something has ended the host's qemu-nbd") from None
     except (InstanceFailed, OSError) as error:
         reason, message = sentence_of(error)
         if reason == "no-disk":
             message = f"{disk_full().message}, and run the same command again. What was copied stays"
-        raise refuse_tunnel(_REASONS.get(reason, TunnelReason.DISK_FAILED), f"{entry.name}: {message}") from None
+        raise refuse_tunnel(_REASONS.get(reason, TunnelReason.DISK_FAILED), f"{spec.name}: {message}") from None
     return messages.TunnelClosed()
 
 

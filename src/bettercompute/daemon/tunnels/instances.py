@@ -60,7 +60,7 @@ class InstanceTunnels:
         hosted: HostedInstances | None,
     ) -> messages.TunnelClosed:
         """Run a request to its end. Raises a `refuse_tunnel` error."""
-        with _reaching(request.instance, hosted) as (spec, host):
+        with _find_instance_and_map_errors(request.instance, hosted) as (spec, host):
             if isinstance(request, DiskRequest):
                 return await tunnel_disk(stream, request, spec, host)
             return await self._run(stream, request, spec, host)
@@ -107,7 +107,7 @@ class InstanceTunnels:
 
 async def connect_to_instance(request: TcpRequest, hosted: HostedInstances | None) -> socket.socket:
     """Return a connection to a port of an instance. Raises a `refuse_tunnel` error."""
-    with _reaching(request.instance, hosted) as (spec, host):
+    with _find_instance_and_map_errors(request.instance, hosted) as (spec, host):
         _check_running(spec)
         return await host.connect(spec, request.port)
 
@@ -118,7 +118,7 @@ def _check_running(spec: messages.InstanceSpec) -> None:
 
 
 @contextmanager
-def _reaching(
+def _find_instance_and_map_errors(
     instance_id: str, hosted: HostedInstances | None
 ) -> Iterator[tuple[messages.InstanceSpec, HostedInstances]]:
     """Find an instance, and turn the errors of the block into `refuse_tunnel` errors."""

@@ -56,7 +56,8 @@ async def tunnel_exec(
     allowed = set(allowed_environment) or EXEC_ENVIRONMENT
     # Clients always send the variables in `EXEC_ENVIRONMENT`, so these are silently dropped if they are not allowed.
     # Any other variable that is not allowed causes a refusal.
-    for name in sorted(request.environment.keys() - allowed - set(EXEC_ENVIRONMENT)):
+    if refused := request.environment.keys() - allowed - set(EXEC_ENVIRONMENT):
+        name = min(refused)
         raise refuse_tunnel(
             TunnelReason.NOT_ALLOWED,
             f"this node's spec does not allow the variable {name}: an operator can add it to `exec_environment` of "

@@ -56,7 +56,7 @@ class HostRequests:
         request, access, settings = ticket.request, self.access(), self.settings()
         self._authorize(request)
         if isinstance(request, TcpRequest) and request.multiplex:
-            return await self._share(stream, request)
+            return await self._run_shared_tunnel(stream, request)
         # Consoles and disks always belong to an instance. TCP and SSH requests do if they name one.
         if isinstance(request, ConsoleRequest | DiskRequest) or (
             not isinstance(request, ExecRequest) and request.instance
@@ -95,7 +95,7 @@ class HostRequests:
         check_op(settings, op)
         check_power(settings, _required_power(request))
 
-    async def _share(self, stream: TunnelStream, request: TcpRequest) -> messages.TunnelClosed:
+    async def _run_shared_tunnel(self, stream: TunnelStream, request: TcpRequest) -> messages.TunnelClosed:
         """Run a tunnel that carries many TCP connections. Each connection is authorized again."""
 
         async def connect() -> socket.socket:
@@ -106,7 +106,8 @@ class HostRequests:
 
         if request.instance:
             return await self._shared.relay(stream, connect, owner=self.owner_of(request.instance))
-        await allowed_addresses(request, settings=self.settings())  # so that the tunnel's record shows a refusal
+        # Called only for its refusal, which then ends the whole tunnel and so shows in the tunnel's record.
+        await allowed_addresses(request, settings=self.settings())
         # None selects the limits for connections to the node itself, instead of a customer's limits.
         return await self._shared.relay(stream, connect, owner=None)
 

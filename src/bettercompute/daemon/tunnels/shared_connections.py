@@ -24,7 +24,7 @@ __all__ = ["SharedConnections"]
 
 # Error messages for customers. The API removes host details from the last frame of a tunnel, but cannot do so for the
 # streams inside a tunnel, because it does not read them.
-_ABOUT_INSTANCES: Final[dict[str, str]] = {
+_CUSTOMER_MESSAGES: Final[dict[str, str]] = {
     TunnelReason.CONNECT_REFUSED: "connection refused: nothing listens on that port of the instance, or not yet",
     TunnelReason.NOT_RUNNING: "the instance does not run: `better-compute instances show` says why",
     TunnelReason.OP_OFF: "the host of the instance does not allow this kind of tunnel",
@@ -42,7 +42,7 @@ class SharedConnections:
     """
 
     def __init__(self) -> None:
-        self._open: Counter[str | None] = Counter()
+        self._open_by_owner: Counter[str | None] = Counter()
         # Budgets from which the connections' flow-control windows grow.
         self._node_reserve, self._instance_reserve = WindowReserve(), WindowReserve()
 
@@ -57,7 +57,7 @@ class SharedConnections:
             if tasks and (exceeded := self._exceeded_limit(owner)):
                 stream.reset(TunnelReason.TOO_MANY, f"{exceeded}: close some, and connect again")
                 return
-            self._open[owner] += 1
+            self._open_by_owner[owner] += 1
             task = asyncio.create_task(_serve(stream, connect, into_instance=owner is not None))
             tasks.add(task)
             task.add_done_callback(release)
@@ -65,7 +65,7 @@ class SharedConnections:
 
         def release(task: asyncio.Task[None]) -> None:
             tasks.discard(task)
-            self._open -= Counter([owner])
+            self._open_by_owner -= Counter([owner])  # drops an owner at 0
 
         async def send(message: bytes) -> None:
             await tunnel.send(messages.TunnelFrame(data=messages.TunnelData(data=message)))
@@ -89,11 +89,12 @@ class SharedConnections:
     def _exceeded_limit(self, owner: str | None) -> str:
         """Return the sentence for the limit that one more connection would exceed. Empty: no limit is reached."""
         if owner is None:
-            limits = [("this node", self._open[None], SHARED_CONNECTIONS_MAX)]
+            limits = [("this node", self._open_by_owner[None], SHARED_CONNECTIONS_MAX)]
         else:
+            into_instances = self._open_by_owner.total() - self._open_by_owner[None]
             limits = [
-                ("this owner", self._open[owner], OWNER_CONNECTIONS_PER_NODE_MAX),
-                ("the host", self._open.total() - self._open[None], INSTANCE_CONNECTIONS_PER_NODE_MAX),
+                ("this owner", self._open_by_owner[owner], OWNER_CONNECTIONS_PER_NODE_MAX),
+                ("the host", into_instances, INSTANCE_CONNECTIONS_PER_NODE_MAX),
             ]
         for holder, count, limit in limits:
             if count >= limit:
@@ -108,7 +109,7 @@ async def _serve(
         stream.attach(await connect())
         await stream.ended
     except Refused as refusal:
-        message = _ABOUT_INSTANCES.get(refusal.reason, _NO_ANSWER) if into_instance else refusal.message
+        message = _CUSTOMER_MESSAGES.get(refusal.reason, _NO_ANSWER) if into_instance else refusal.message
         stream.reset(refusal.reason, message)
     finally:
         stream.reset()  # after an unexpected error, the client must not wait

@@ -138,10 +138,11 @@ class Tunnels:
         """Use up the ticket, open the call, and run the tunnel to its end."""
         parts, ticket = self._parts, tunnel.ticket
         key = parts.world.ids.random_bytes(KEY_BYTES)
+        # What a timeout is blamed on depends on the step that is running.
         timeout_reason, timeout_cause = "journal-full", "the journal did not record it"
         try:
             async with asyncio.timeout(OPEN_S):  # the gateway stops waiting after this time
-                await self._use(ticket)
+                await self._use_up(ticket)
                 timeout_reason, timeout_cause = TunnelReason.OPEN_TIMEOUT, "the gateway accepted no call for it"
                 call = await connection.call(service.TUNNEL)
             opened = offer_key(
@@ -162,7 +163,6 @@ class Tunnels:
         except BetterComputeError as error:
             self._record_refusal(ticket.tunnel_id, error.reason, error.message)
             return
-        # `tunnel.instance` and `tunnel.owner` are empty for a tunnel into the node itself.
         tunnel.owner = parts.owner_of(tunnel.instance) if tunnel.instance else ""
         exceeded = self._exceeded_limit(tunnel)
         tunnel.holds_slot = tunnel.holds_stream = not exceeded
@@ -175,7 +175,7 @@ class Tunnels:
         finally:
             call.cancel()
 
-    async def _use(self, ticket: Ticket) -> None:
+    async def _use_up(self, ticket: Ticket) -> None:
         """Return when neither this process nor a later one would accept the ticket again."""
         running_ms = self._parts.world.clock.monotonic_ms() - self._started_at_ms
         try:
@@ -189,8 +189,9 @@ class Tunnels:
         """Return the sentence for the limit that one more tunnel would exceed. Empty: no limit is reached."""
         others = self._tunnels.values()
         open_count = sum(other.holds_slot and other.instance == tunnel.instance for other in others)
-        slots = TUNNELS_PER_INSTANCE_MAX
-        if not tunnel.instance:
+        if tunnel.instance:
+            slots = TUNNELS_PER_INSTANCE_MAX
+        else:
             slots = min(self._parts.access().tunnels_max or TUNNELS_PER_NODE_MAX, TUNNELS_PER_NODE_MAX)
         # Some kinds of tunnel may use only a part of the slots. The rest is reserved for shells.
         if places_for(tunnel.ticket.request.op, slots) <= open_count < slots:
@@ -236,6 +237,7 @@ class _Tunnel:
     def __init__(self, ticket: Ticket) -> None:
         self.ticket = ticket
         self.instance = instance_of(ticket.request)
+        """The id of the instance. This and `owner`, its customer, are empty for a tunnel into the node itself."""
         self.owner = ""
         self.holds_slot = False
         """Whether it counts towards the limit of concurrent tunnels."""
@@ -256,8 +258,9 @@ class _Tunnel:
     async def run(self, stream: TunnelStream, open_request: OpenRequest, *, gone: Coroutine[None, None, None]) -> None:
         """Run until the request ends, `gone` returns (the client has left), or `end` is called. No task remains."""
         self._log.info("a tunnel begins")
-        work, lost = asyncio.ensure_future(open_request(stream, self.ticket)), asyncio.ensure_future(gone)
-        waiters: set[asyncio.Future[Any]] = {work, lost, self._ended}
+        work = asyncio.ensure_future(open_request(stream, self.ticket))
+        client_gone = asyncio.ensure_future(gone)
+        waiters: set[asyncio.Future[Any]] = {work, client_gone, self._ended}
         try:
             await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
             if not work.done():
@@ -266,7 +269,7 @@ class _Tunnel:
             self.holds_slot = False  # the API frees the tunnel's slot as soon as it has the last frame
             closed = self._last_frame(work)
             self._log.info("a tunnel ended", exit_code=closed.exit_code, reason=closed.reason or None)
-            if not lost.done():
+            if not client_gone.done():
                 await self._close(stream, closed)
         except TimeoutError:
             self._log.info("the client did not read the last frame of a tunnel in time")
@@ -274,8 +277,8 @@ class _Tunnel:
             self._log.info("the other end of a tunnel is gone", why=end.message)
         finally:
             work.cancel()
-            lost.cancel()
-            await asyncio.gather(work, lost, return_exceptions=True)
+            client_gone.cancel()
+            await asyncio.gather(work, client_gone, return_exceptions=True)
 
     async def _close(self, stream: TunnelStream, last_frame: messages.TunnelClosed) -> None:
         """Send the last frame and wait for the client to read it. After `end`, wait at most `CLOSE_TIMEOUT_S`."""

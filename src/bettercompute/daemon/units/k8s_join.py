@@ -116,7 +116,7 @@ class KubernetesJoin:
             for name in join.own_files:
                 (self._parts.root / name).unlink(missing_ok=True)
             return
-        certificate_ns = self._written_ns(_KUBELET_CERTIFICATE)
+        certificate_ns = self._mtime_ns(_KUBELET_CERTIFICATE)
         if certificate_ns > 0 and certificate_ns == join.certificate_ns:
             # The certificate is unchanged since the failure. A newer one would mean that the host has joined since.
             fix = "the kubelet has a certificate, so bcd removes nothing: run `kubeadm reset` for another attempt"
@@ -126,7 +126,7 @@ class KubernetesJoin:
         """Return whether the CA file, which each join writes once, was written after our kubeadm exited."""
         if join.authority_ns is None:
             return False
-        authority_ns = self._written_ns(CLUSTER_CA)
+        authority_ns = self._mtime_ns(CLUSTER_CA)
         is_missing = authority_ns == 0
         return not is_missing and authority_ns != join.authority_ns
 
@@ -144,7 +144,7 @@ class KubernetesJoin:
             return isinstance(error, FileNotFoundError)
         return False
 
-    def _written_ns(self, name: Path) -> int:
+    def _mtime_ns(self, name: Path) -> int:
         """Return a file's mtime, or 0 if it cannot be read."""
         try:
             return (self._parts.root / name).lstat().st_mtime_ns
@@ -155,11 +155,11 @@ class KubernetesJoin:
         return _UnfinishedJoin(
             error="bcd was stopped while kubeadm ran",
             own_files=[str(name) for name in _JOIN_FILES if not (self._parts.root / name).exists()],
-            certificate_ns=self._written_ns(_KUBELET_CERTIFICATE),
+            certificate_ns=self._mtime_ns(_KUBELET_CERTIFICATE),
         )
 
-    def _ended(self, join: _UnfinishedJoin, *, error: str) -> _UnfinishedJoin:
-        certificate_ns, authority_ns = self._written_ns(_KUBELET_CERTIFICATE), self._written_ns(CLUSTER_CA)
+    def _after_failure(self, join: _UnfinishedJoin, *, error: str) -> _UnfinishedJoin:
+        certificate_ns, authority_ns = self._mtime_ns(_KUBELET_CERTIFICATE), self._mtime_ns(CLUSTER_CA)
         return replace(join, error=error, certificate_ns=certificate_ns, authority_ns=authority_ns)
 
     async def _store_unfinished(self, join: _UnfinishedJoin | None) -> None:
@@ -185,7 +185,8 @@ class KubernetesJoin:
             authorities = x509.load_pem_x509_certificates((self._parts.root / CLUSTER_CA).read_bytes())
         except OSError, ValueError:
             return True  # other installers keep the CA elsewhere
-        if {f"sha256:{spki_sha256(ca)}" for ca in authorities}.isdisjoint(map(str.lower, settings.ca_cert_hashes)):
+        installed_hashes = {f"sha256:{spki_sha256(ca)}" for ca in authorities}
+        if installed_hashes.isdisjoint(map(str.lower, settings.ca_cert_hashes)):
             raise SectionFailed(
                 "other-cluster", "this host is in a cluster with another CA: drain it and run `kubeadm reset`"
             )
@@ -209,7 +210,8 @@ class KubernetesJoin:
         error = f"kubeadm {ending}: {stderr}"
         # kubeadm may wait for minutes in its first phase. Files that appear meanwhile are somebody else's.
         has_written = _NOTHING_WRITTEN not in outcome.stderr
-        await self._store_unfinished(await asyncio.to_thread(self._ended, join, error=error) if has_written else None)
+        unfinished = await asyncio.to_thread(self._after_failure, join, error=error) if has_written else None
+        await self._store_unfinished(unfinished)
         if _TOKEN_REFUSED.search(outcome.stderr):
             return False
         if _TOKEN_UNSIGNED.search(outcome.stderr):
@@ -239,6 +241,7 @@ def join_configuration(settings: messages.KubernetesJoin, *, token: str, version
     """Return the JoinConfiguration for a kubeadm of this version. It is JSON, which is valid YAML."""
     is_v1beta4 = version >= V1BETA4_SINCE
     flags = {"node-labels": ",".join(settings.node_labels)} if settings.node_labels else {}
+    extra_args = [{"name": name, "value": value} for name, value in flags.items()] if is_v1beta4 else flags
     hashes = [digest.lower() for digest in settings.ca_cert_hashes]
     config = {
         "apiVersion": f"kubeadm.k8s.io/{'v1beta4' if is_v1beta4 else 'v1beta3'}",
@@ -246,13 +249,9 @@ def join_configuration(settings: messages.KubernetesJoin, *, token: str, version
         "discovery": {
             "bootstrapToken": {"apiServerEndpoint": settings.api_server, "token": token, "caCertHashes": hashes}
         },
-        "nodeRegistration": {
-            "kubeletExtraArgs": [{"name": name, "value": value} for name, value in flags.items()]
-            if is_v1beta4
-            else flags
-        },
+        "nodeRegistration": {"kubeletExtraArgs": extra_args},
     }
     return json.dumps(config).encode()
 
 
-UNIT = KubernetesJoin
+UNIT = KubernetesJoin  # `UnitRunner` looks this name up

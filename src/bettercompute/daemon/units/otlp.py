@@ -62,7 +62,7 @@ def status_message(status: bytes) -> str:
 def _read(message: bytes, number: int, default: _Value) -> _Value:
     """Return a field of a message, or `default` if it has no such field or is not a message."""
     try:
-        fields = UnknownFieldSet(Empty.FromString(message))
+        fields = UnknownFieldSet(Empty.FromString(message))  # to `Empty`, every field is unknown, so all are kept
     except DecodeError:
         return default
     values = (fields[at].data for at in range(len(fields)) if fields[at].field_number == number)

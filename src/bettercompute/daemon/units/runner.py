@@ -28,7 +28,7 @@ class UnitRunner:
     def __init__(self, name: str, parts: UnitParts, *, on_change: Callable[[], None]) -> None:
         self.problem: SectionFailed | None = None
         self._name = name
-        self._part = f"host.{name}"
+        self._qualified_name = f"host.{name}"
         self._given: messages.HostSection | None = None
         """The last argument of `set_desired`, even if its values are invalid."""
         self._unit: Unit = importlib.import_module(f"{__package__}.{name}").UNIT(parts)
@@ -45,7 +45,8 @@ class UnitRunner:
         A unit whose settings are the same keeps its schedule. If it has failed, any change of `host` makes it try
         again: the operator may have removed the cause.
         """
-        before, self._given = self._given, host
+        before = self._given
+        self._given = host
         if host == before:
             return
         failed = self.problem is not None and not isinstance(self.problem, SectionPending)
@@ -54,11 +55,13 @@ class UnitRunner:
         if host is not None and (errors := unit_faults(host, self._name)):
             self._desired = None
             self.problem = SectionFailed(
-                "bad-value", "; ".join(fault.sentence() for fault in errors[:3]), unit=self._part
+                "bad-value", "; ".join(fault.sentence() for fault in errors[:3]), unit=self._qualified_name
             )
         else:
             self._desired = host
-            self.problem = None if host is None else SectionPending(f"{self._name} is being applied", unit=self._part)
+            self.problem = (
+                None if host is None else SectionPending(f"{self._name} is being applied", unit=self._qualified_name)
+            )
         self._new_spec.set()
 
     async def close(self) -> None:
@@ -70,7 +73,8 @@ class UnitRunner:
         failures = 0
         while True:
             self._new_spec.clear()
-            host, pause_s = self._desired, None
+            host = self._desired
+            pause_s = None  # with nothing to apply, only a new spec ends the pause
             if host is not None:
                 problem = await self._attempt(host)
                 # If a new spec has arrived during the attempt, this result is outdated.
@@ -88,10 +92,12 @@ class UnitRunner:
         try:
             await self._unit.apply(host)
         except (SectionFailed, HandlerFailed) as failure:
-            return SectionFailed(failure.reason, f"{self._name}: {failure.message}", unit=self._part)
+            return SectionFailed(failure.reason, f"{self._name}: {failure.message}", unit=self._qualified_name)
         except Exception as error:
             log.exception("a unit failed", unit=self._name)
             return SectionFailed(
-                "section-fault", f"{self._name}: {type(error).__name__}; check the log of bcd", unit=self._part
+                "section-fault",
+                f"{self._name}: {type(error).__name__}; check the log of bcd",
+                unit=self._qualified_name,
             )
         return None

@@ -59,11 +59,12 @@ class Telemetry:
         self._headers_for: messages.HostTelemetry | None = None
         """The settings that `_headers` was fetched for. The cache keeps exports going without the control plane."""
         self._requested_pause_s: float | None = None
-        """The pause that the receiver requested, or 0 for the usual interval. None: a retry may come sooner."""
+        """The least pause after the last export. None: there is none, and a retry need not wait a whole interval."""
 
     async def apply(self, host: messages.HostSection) -> None:
         """Send the current metrics."""
-        settings, self._requested_pause_s = host.telemetry, None
+        settings = host.telemetry
+        self._requested_pause_s = None
         if settings != self._headers_for:
             secret = await self._parts.secret(settings.headers_ref, "telemetry") if settings.headers_ref else b""
             self._headers, self._headers_for = parse_headers(secret), settings
@@ -72,7 +73,7 @@ class Telemetry:
         if 200 <= answer.status < 300:
             rejected, why = rejection(answer.body)
             if rejected:
-                self._requested_pause_s = 0
+                self._requested_pause_s = 0  # no early retry: wait the whole interval
                 raise SectionFailed("receiver-refused", f"{url} rejected {rejected} points{self._quote(why)}")
             return
         if answer.status in _UNAUTHORISED:
@@ -182,4 +183,4 @@ def parse_headers(secret: bytes) -> Mapping[str, str]:
         ) from None
 
 
-UNIT = Telemetry
+UNIT = Telemetry  # `UnitRunner` looks this name up

@@ -61,8 +61,8 @@ _BAD_BODY: Final = frozenset({HTTPStatus.BAD_REQUEST, HTTPStatus.UNPROCESSABLE_E
 _PERMANENT_MESSAGE_IDS: Final = frozenset(
     {"PropertyMissing", "PropertyNotWritable", "PropertyUnknown", "PropertyValueNotInList", "UnsupportedOperation"}
 )
-_EXPIRED: Final = "PasswordChangeRequired"
-# An iDRAC sends this message instead of `_EXPIRED`, and then lets nobody read the account.
+_PASSWORD_EXPIRED: Final = "PasswordChangeRequired"  # noqa: S105 - a message's name
+# An iDRAC sends this message instead of `_PASSWORD_EXPIRED`, and then lets nobody read the account.
 _FACTORY_PASSWORD: Final = "SWC1908"  # noqa: S105 - a message's name
 _NO_FREE_SESSION: Final = frozenset({"SessionLimitExceeded", "RAC0218"})
 # Only after these is a login repeated. With any other status, the BMC may have counted a wrong password.
@@ -114,7 +114,7 @@ class _Answer:
     @property
     def details(self) -> list[Resource]:
         """Return the messages of an error. Some BMCs put them at the top level of the body, not under `error`."""
-        body = Resource(_object(self.content) or {})
+        body = Resource(_json_object(self.content) or {})
         return [each for holder in (body.part("error"), body) for each in holder.parts("@Message.ExtendedInfo")]
 
     def detail(self, names: Collection[str]) -> Resource | None:
@@ -168,7 +168,7 @@ class RedfishHttp:
         self._reopen_session = partial(self.open_session, link, user, password)
         text = password.decode(errors="replace")
         self.conceal(text)
-        answer = await self._follow("POST", link, {"UserName": user, "Password": text})
+        answer = await self._follow_redirects("POST", link, {"UserName": user, "Password": text})
         if answer.detail(_NO_FREE_SESSION):
             raise HandlerFailed(
                 BUSY,
@@ -184,12 +184,12 @@ class RedfishHttp:
         self._authorization = {"x-auth-token": token}
         # The location may name the BMC by a host name that the agent does not use.
         location = re.sub(r"^https?://[^/]*", "", answer.headers.get("location", ""))
-        self._session_link = location or Resource(_object(answer.content) or {}).text("@odata.id")
+        self._session_link = location or Resource(_json_object(answer.content) or {}).text("@odata.id")
 
     async def close_session(self) -> None:
         """Close the session, if one is open. After a failure its link is kept, so that the call can be repeated."""
         if self._session_link:
-            answer = await self._follow("DELETE", self._session_link)
+            answer = await self._follow_redirects("DELETE", self._session_link)
             if answer.status in _TRANSIENT_STATUSES:
                 raise HandlerFailed(BUSY, self._describe_response(answer, "the logout"))
             self._session_link = ""
@@ -207,8 +207,8 @@ class RedfishHttp:
         answer = await self._read(link)
         if logging_in and answer.status == HTTPStatus.FORBIDDEN:
             raise self._login_refused(answer)
-        self._check(answer, f"GET {shown(link)}")
-        body = _object(answer.content)
+        self._raise_for_status(answer, f"GET {shown(link)}")
+        body = _json_object(answer.content)
         if body is None:
             raise HandlerFailed(
                 BAD_ANSWER, f"the answer of {self._name} for {shown(link)} is no JSON object: is it a Redfish BMC?"
@@ -260,9 +260,9 @@ class RedfishHttp:
         if answer.status in _BAD_BODY:
             is_transient = answer.status == HTTPStatus.BAD_REQUEST and not answer.detail(_PERMANENT_MESSAGE_IDS)
             raise BodyRefused(BUSY if is_transient else REFUSED, self._describe_response(answer, request))
-        self._check(answer, request)
+        self._raise_for_status(answer, request)
 
-    def _check(self, answer: _Answer, request: str) -> None:
+    def _raise_for_status(self, answer: _Answer, request: str) -> None:
         if answer.status == HTTPStatus.UNAUTHORIZED:
             raise self._login_refused(answer)
         if not httpx.codes.is_success(answer.status):
@@ -281,7 +281,7 @@ class RedfishHttp:
                 f"{self._name} still has its factory password, and demands a new one: set one on its web page, and "
                 "store it with `machines add NAME --bmc-password-file FILE --replace-passwords`",
             )
-        if has_sent_password and (detail := answer.detail({_EXPIRED})):
+        if has_sent_password and (detail := answer.detail({_PASSWORD_EXPIRED})):
             expired = PasswordExpired(
                 NEW_PASSWORD_NEEDED,
                 f"{self._name} demands a new password, and does not say before that whose BMC it is: check the "
@@ -296,28 +296,30 @@ class RedfishHttp:
         )
 
     def _explanation(self, answer: _Answer) -> str:
-        error = Resource(_object(answer.content) or {}).part("error")
+        error = Resource(_json_object(answer.content) or {}).part("error")
         details = [each.text("Message") or each.text("MessageId") for each in answer.details]
-        text = self._quoted(" ".join(details).strip() or error.text("message"))
+        text = self._redacted(" ".join(details).strip() or error.text("message"))
         return f" ({text})" if text else ""
 
-    def _quoted(self, text: str) -> str:
+    def _redacted(self, text: str) -> str:
         for secret in sorted(filter(None, self._secrets), key=len, reverse=True):
             text = text.replace(secret, "***")
         return printable(text[:_EXPLANATION_CHARACTERS_MAX])
 
     async def _request(self, method: str, link: str, body: Mapping[str, Any] | None = None, etag: str = "") -> _Answer:
         """Send a request. Reopen the session if the BMC has lost it, as it does when it restarts."""
-        answer = await self._follow(method, link, body, etag)
+        answer = await self._follow_redirects(method, link, body, etag)
         if answer.status != HTTPStatus.UNAUTHORIZED:
             return answer
         self.asks_for_basic |= "basic" in answer.headers.get("www-authenticate", "").lower()
-        if self._reopen_session is None or answer.detail({_EXPIRED, _FACTORY_PASSWORD}):
+        if self._reopen_session is None or answer.detail({_PASSWORD_EXPIRED, _FACTORY_PASSWORD}):
             return answer
         await self._reopen_session()
-        return await self._follow(method, link, body, etag)
+        return await self._follow_redirects(method, link, body, etag)
 
-    async def _follow(self, method: str, link: str, body: Mapping[str, Any] | None = None, etag: str = "") -> _Answer:
+    async def _follow_redirects(
+        self, method: str, link: str, body: Mapping[str, Any] | None = None, etag: str = ""
+    ) -> _Answer:
         url = self._origin
         for _ in range(_REDIRECTS_MAX + 1):
             url = self._resolve(url, link)
@@ -336,7 +338,7 @@ class RedfishHttp:
         except httpx.InvalidURL, ValueError:
             pass
         raise HandlerFailed(
-            BAD_ANSWER, f"{self._name} points to {shown(self._quoted(link))}, which is not on it and is not followed"
+            BAD_ANSWER, f"{self._name} points to {shown(self._redacted(link))}, which is not on it and is not followed"
         )
 
     async def _taped_exchange(self, method: str, url: httpx.URL, body: Mapping[str, Any] | None, etag: str) -> _Answer:
@@ -367,7 +369,9 @@ class RedfishHttp:
             **self._authorization,
             **({"if-match": etag} if etag else {}),
         }
-        sockets, limit, is_connected = contextlib.AsyncExitStack(), asyncio.timeout(SILENCE_S), False
+        sockets = contextlib.AsyncExitStack()
+        limit = asyncio.timeout(SILENCE_S)  # for connecting; after the TLS handshake, `trace` sets the response's limit
+        is_connected = False
 
         async def trace(event: str, details: Mapping[str, Any]) -> None:
             nonlocal is_connected
@@ -387,7 +391,7 @@ class RedfishHttp:
         except TimeoutError:
             if is_connected:
                 raise BmcTimeout(
-                    f"{self._name} has not answered {method} {shown(self._quoted(url.path))} "
+                    f"{self._name} has not answered {method} {shown(self._redacted(url.path))} "
                     f"in {RESPONSE_TIMEOUT_S:.0f} s: try again, or restart the BMC"
                 ) from None
             raise HandlerFailed(
@@ -411,7 +415,8 @@ class RedfishHttp:
         return bytes(content)
 
     def _failure(self, error: Exception) -> HandlerFailed:
-        if self.certificate_sha256 not in {b"", self._pin}:
+        has_shown_other_certificate = self.certificate_sha256 not in {b"", self._pin}
+        if has_shown_other_certificate:
             return HandlerFailed(
                 "bmc-certificate-changed",
                 f"{self._name} shows another certificate (SHA-256 {self.certificate_sha256.hex()}), and got no "
@@ -420,7 +425,7 @@ class RedfishHttp:
         cause = _root_cause(error)
         why = os.strerror(cause.errno) if isinstance(cause, ConnectionError) and cause.errno else str(cause)
         kind = HandlerFailed if isinstance(cause, ConnectionRefusedError) else _Dropped
-        return kind(UNREACHABLE, f"the connection to {self._name} failed: {self._quoted(why) or 'it was closed'}")
+        return kind(UNREACHABLE, f"the connection to {self._name} failed: {self._redacted(why) or 'it was closed'}")
 
     def _pinned_context(self) -> ssl.SSLContext:
         check = self._check_certificate
@@ -466,7 +471,7 @@ def _root_cause(error: BaseException) -> BaseException:
     return cause
 
 
-def _object(content: bytes) -> dict[str, Any] | None:
+def _json_object(content: bytes) -> dict[str, Any] | None:
     try:
         value = json.loads(content.decode("utf-8-sig", errors="replace"), strict=False)
     except ValueError, RecursionError:
