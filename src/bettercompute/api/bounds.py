@@ -134,14 +134,14 @@ class RequestLimitsMiddleware:
         self._app = app
         self._admit = admit
         self._sign_ins = asyncio.Semaphore(SIGN_INS_MAX)
-        self._open = {"http": 0, "websocket": 0}
-        self._open_by_owner = {kind: Counter[str]() for kind in self._open}
+        self._open_by_kind = {"http": 0, "websocket": 0}
+        self._open_by_owner = {kind: Counter[str]() for kind in self._open_by_kind}
         self._requests_by_caller = Counter[str]()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass a request to the application, or refuse it."""
         kind = scope["type"]
-        if kind not in self._open:
+        if kind not in self._open_by_kind:  # a lifespan event
             await self._app(scope, receive, send)
             return
         exchange = _Exchange(scope, receive, send) if kind == "http" else _Upgrade(scope, receive, send)
@@ -170,33 +170,34 @@ class RequestLimitsMiddleware:
         if scope.get(NESTED):  # refusing a nested call would leave the outer route half done
             await self._app(scope, exchange.receive, exchange.send)
         else:
-            await self._in_slot(principal, scope, exchange)
+            await self._serve_in_slot(principal, scope, exchange)
 
-    async def _in_slot(self, principal: Principal, scope: Scope, exchange: _Exchange | _Upgrade) -> None:
+    async def _serve_in_slot(self, principal: Principal, scope: Scope, exchange: _Exchange | _Upgrade) -> None:
         kind = scope["type"]
         limit = REQUESTS_MAX if kind == "http" else WEBSOCKETS_MAX
         by_owner = self._open_by_owner[kind]
-        if principal.owner is not None and (
+        is_over_customer_share = principal.owner is not None and (
             by_owner[principal.owner] >= limit * OWNER_SHARE or by_owner.total() >= limit * CUSTOMERS_SHARE
-        ):
-            await _over_share(kind)(scope, exchange.receive, exchange.send)
+        )
+        if is_over_customer_share:
+            await _over_customer_share(kind)(scope, exchange.receive, exchange.send)
             return
         if kind == "http" and self._requests_by_caller[principal.name] >= CALLER_REQUESTS_MAX:
             await _rate_limited(principal)(scope, exchange.receive, exchange.send)
             return
-        if self._open[kind] >= limit:
+        if self._open_by_kind[kind] >= limit:
             await _overloaded(kind)(scope, exchange.receive, exchange.send)
             return
         # What this request adds to the counts while it runs. An empty counter adds nothing.
         customer_slot = Counter(() if principal.owner is None else [principal.owner])
         caller_slot = Counter([principal.name] if kind == "http" else ())
-        self._open[kind] += 1
-        by_owner += customer_slot
+        self._open_by_kind[kind] += 1
+        by_owner += customer_slot  # in place, so it changes `_open_by_owner`
         self._requests_by_caller += caller_slot
         try:
             await self._app(scope, exchange.receive, exchange.send)
         finally:
-            self._open[kind] -= 1
+            self._open_by_kind[kind] -= 1
             by_owner -= customer_slot  # `Counter` deletes a key whose count reaches 0
             self._requests_by_caller -= caller_slot
 
@@ -260,11 +261,11 @@ def _refuse_oversized(scope: Scope, *, body_bytes: int) -> Response | None:
             return problem(HTTPStatus.REQUEST_URI_TOO_LONG, detail, reason="uri-too-long")
     limit = body_bytes_max(scope.get("method", "GET"), scope["path"])
     if body_bytes > limit:
-        return problem(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, _too_large(scope, limit), reason="too-large")
+        return problem(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, _too_large_message(scope, limit), reason="too-large")
     return None
 
 
-def _too_large(scope: Scope, limit: int) -> str:
+def _too_large_message(scope: Scope, limit: int) -> str:
     if scope["path"] in RUN_PATHS:
         fix = "split the nodes over several runs"
     elif scope["path"] in GROUP_PATHS:
@@ -276,7 +277,7 @@ def _too_large(scope: Scope, limit: int) -> str:
     return f"the body is larger than the {limit} bytes that a {scope['method']} takes here: {fix}"
 
 
-def _over_share(kind: str) -> Response:
+def _over_customer_share(kind: str) -> Response:
     return problem(
         HTTPStatus.SERVICE_UNAVAILABLE,
         f"too many {'requests are in progress' if kind == 'http' else 'tunnels are open'}: wait until one has ended",
@@ -337,6 +338,7 @@ class _Exchange:
     def __init__(self, scope: Scope, receive: Receive, send: Send) -> None:
         headers = Headers(scope=scope)
         length = headers.get("content-length", "")
+        # 20 digits already exceed every limit, and `int` raises on thousands of them.
         self.declared_bytes = int(length[:20]) if length.isascii() and length.isdigit() else 0
         # A client that sent "Expect: 100-continue" sends no body after a refusal.
         self._expects_body = (self.declared_bytes > 0 or "transfer-encoding" in headers) and "expect" not in headers
@@ -355,13 +357,13 @@ class _Exchange:
             return await self._receive()
         try:
             async with asyncio.timeout(BODY_WAIT_S):
-                message = await self._next()
+                message = await self._receive_and_count()
         except TimeoutError:
             detail = f"the request body stalled for {BODY_WAIT_S} s: send it in one go"
             raise HTTPException(HTTPStatus.REQUEST_TIMEOUT, detail, headers={"connection": "close"}) from None
         limit = body_bytes_max(self._scope["method"], self._scope["path"])
         if self._received_bytes > limit:
-            raise HTTPException(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, _too_large(self._scope, limit))
+            raise HTTPException(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, _too_large_message(self._scope, limit))
         return message
 
     async def send(self, message: Message) -> None:
@@ -372,18 +374,18 @@ class _Exchange:
         is_last_chunk = message["type"] == "http.response.body" and not message.get("more_body", False)
         if is_last_chunk and self._expects_body and not self._body_complete:
             await self._send({**message, "more_body": True})
-            await self._discard()
+            await self._discard_unread_body()
             message = {"type": "http.response.body", "body": b"", "more_body": False}
         await self._send(message)
 
-    async def _next(self) -> Message:
+    async def _receive_and_count(self) -> Message:
         message = await self._receive()
         self._received_bytes += len(message.get("body", b""))
         self._body_complete = message["type"] != "http.request" or not message.get("more_body", False)
         return message
 
-    async def _discard(self) -> None:
+    async def _discard_unread_body(self) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LINGER_S):
                 while not self._body_complete and self._received_bytes < LINGER_BYTES_MAX:
-                    await self._next()
+                    await self._receive_and_count()

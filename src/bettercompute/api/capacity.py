@@ -191,7 +191,7 @@ class _HostsCopy:
         self._tag_prefix = ""
         self._version = 0
         self._hosts: dict[str, _CachedHost] = {}
-        self._failed_checks: set[str] = set()
+        self._failed_check_node_ids: set[str] = set()
         self._stale_at_ms = 0
         self._lock = asyncio.Lock()
 
@@ -206,18 +206,18 @@ class _HostsCopy:
             prefix, _, version = since.rpartition(".")
             is_full_list = not (prefix == self._tag_prefix and version.isascii() and version.isdigit())
             client_version = -1 if is_full_list else int(version)
-            newer = sorted(
+            changed = sorted(
                 (node_id, host)
                 for node_id, (changed_in_version, host) in self._hosts.items()
                 if changed_in_version > client_version and node_id > after
             )
-            changed = newer[:limit]
+            page = changed[:limit]
             return CapacityList(
-                items=await _paced_shapes([host for _, host in changed if host is not None], self._failed_checks),
-                next=changed[-1][0] if len(changed) < len(newer) else None,
+                items=await _paced_shapes([host for _, host in page if host is not None], self._failed_check_node_ids),
+                next=page[-1][0] if len(page) < len(changed) else None,
                 tag=f"{self._tag_prefix}.{self._version}",
                 whole=is_full_list,
-                gone=[node_id for node_id, host in changed if host is None and not is_full_list],
+                gone=[node_id for node_id, host in page if host is None and not is_full_list],
             )
 
     async def _refresh(self) -> None:
@@ -227,9 +227,9 @@ class _HostsCopy:
         # If too many deleted hosts have piled up, start with an empty cache. Its new prefix invalidates all tags.
         starts_over = len(self._hosts) > len(found) + fleet.GONE_MAX
         cached = {} if starts_over else self._hosts
-        failed_checks = await host_checks.find_failed_hosts(self._context.database, list(found))
+        failed_check_node_ids = await host_checks.find_failed_hosts(self._context.database, list(found))
         # A host has also changed if its last host check has begun or ceased to be a failure.
-        changed = list(found.keys() & (failed_checks ^ self._failed_checks))
+        changed = list(found.keys() & (failed_check_node_ids ^ self._failed_check_node_ids))
         async for chunk in paced_slices(list(found.keys() | cached.keys()), _HOSTS_PER_SLICE):
             changed += [node_id for node_id in chunk if cached.get(node_id, _NOT_CACHED).host != found.get(node_id)]
         if not self._tag_prefix or starts_over:
@@ -237,7 +237,7 @@ class _HostsCopy:
             self._hosts = cached
         if changed:
             self._version += 1
-        self._failed_checks = failed_checks
+        self._failed_check_node_ids = failed_check_node_ids
         self._hosts.update({node_id: _CachedHost(self._version, found.get(node_id)) for node_id in changed})
         now_ms = world.clock.monotonic_ms()
         self._stale_at_ms = now_ms + min(fleet.AGE_MS_MAX, _AGE_PER_READ * (now_ms - began_ms))
@@ -257,29 +257,29 @@ async def list_capacity(
 ) -> Response:
     """List the nodes that are or were enabled, by id. A customer's token sees none."""
     if caller.owner is not None:
-        return await _response(CapacityList(items=[], next=None))
+        return await _encode_page(CapacityList(items=[], next=None))
     if not hasattr(request.app.state, "capacity"):
         request.app.state.capacity = _HostsCopy(context)
     cache: _HostsCopy = request.app.state.capacity
     if caller.labels is None:
-        return await _response(await cache.answer(since, after=after or "", limit=limit))
+        return await _encode_page(await cache.answer(since, after=after or "", limit=limit))
     # A delta would reveal hosts that have left the caller's label scope.
     # So this caller gets a fixed tag that matches no cache version, and always receives the full list.
     all_hosts = await cache.answer("scoped" if since else "", after=after or "", limit=None)
     in_scope = await label_scopes.within(context.database, caller, [item.node_id for item in all_hosts.items]) or ()
     # The page is cut last, so that its cursor names no host outside the scope.
-    rest = [item for item in all_hosts.items if item.node_id in in_scope]
-    items = rest[:limit]
-    cursor = items[-1].node_id if len(items) < len(rest) else None
-    return await _response(CapacityList(items=items, next=cursor, tag="scoped"))
+    visible = [item for item in all_hosts.items if item.node_id in in_scope]
+    items = visible[:limit]
+    cursor = items[-1].node_id if len(items) < len(visible) else None
+    return await _encode_page(CapacityList(items=items, next=cursor, tag="scoped"))
 
 
-async def _response(page: CapacityList) -> Response:
+async def _encode_page(page: CapacityList) -> Response:
     """Encode a page in chunks. FastAPI would encode all hosts in one step, which blocks the event loop."""
     chunks = paced_slices(page.items, _HOSTS_PER_SLICE)
     items = [",".join(map(CapacityShape.model_dump_json, chunk)) async for chunk in chunks]
-    rest = page.model_dump_json(exclude={"items"}).removeprefix("{")
-    return Response(f'{{"items":[{",".join(items)}],{rest}', media_type="application/json")
+    other_fields = page.model_dump_json(exclude={"items"}).removeprefix("{")
+    return Response(f'{{"items":[{",".join(items)}],{other_fields}', media_type="application/json")
 
 
 @router.post("/enable")
@@ -346,7 +346,7 @@ async def preview_placement(
     caller: callers.FilteredViewer,
 ) -> PlacementPreview:
     """Say where an instance or a booking would go, and why not elsewhere. Nothing is changed or held."""
-    await selector_keys.parse_for_nodes(context.database, request.selector or None)
+    await selector_keys.parse_for_nodes(context.database, request.selector or None)  # only refuses a bad selector
     if request.ends_at is not None or request.duration_ms is not None:
         return await _preview_booking(context.database, caller, request)
     if extra := request.given().keys() & {"starts_at", "nodes", "binding", "node_ids"}:
@@ -355,11 +355,12 @@ async def preview_placement(
         raise refuse(Reason.BAD_REQUEST, f"an instance cannot have {request.gpus} GPUs: ask for 1 or more, or for none")
     request.gpu_model = request.model or request.gpu_model
     await label_scopes.check_nodes(context.database, caller, [request.node_id] if request.node_id else [])
-    options, image = options_of(request), request.image or ""
+    options = options_of(request)
     demand = await instance_demand(
-        request, context, caller, options=options, image=image, owner=request.owner, site=request.site
+        request, context, caller, options=options, image=request.image or "", owner=request.owner, site=request.site
     )
     outcome = await room.preview(context.database, demand)
+    # `outcome.fits` lists the hosts that fit, the best first. None is chosen if the network has no free IP address.
     no_address_message = await networks.why_exhausted(context.database, request.network) if outcome.fits else ""
     chosen = () if no_address_message else outcome.fits[:1]
     return PlacementPreview(
@@ -484,19 +485,22 @@ async def _selected_node_ids(queries: Queries, caller: Principal, request: Hosts
 
 async def _shapes(queries: Queries, node_ids: Sequence[str]) -> list[CapacityShape]:
     found = await hosts.read(queries, node_ids)
-    failed_checks = await host_checks.find_failed_hosts(queries, node_ids)
-    return [_shape(host, check_failed=host.node_id in failed_checks) for host in found]
+    failed_check_node_ids = await host_checks.find_failed_hosts(queries, node_ids)
+    return [_shape(host, check_failed=host.node_id in failed_check_node_ids) for host in found]
 
 
 async def _changed_gpus(queries: Queries, node_id: str, pci_addresses: Sequence[str]) -> ChangedGpus:
     [shape] = await _shapes(queries, [node_id])
+    # A MIG part has the PCI address of its GPU as `parent_id`.
     device_ids = [gpu.device_id for gpu in shape.gpus if (gpu.parent_id or gpu.device_id) in pci_addresses]
     return ChangedGpus(**dict(shape), changed_device_ids=device_ids)
 
 
-async def _paced_shapes(found: Sequence[Host], failed_checks: set[str]) -> list[CapacityShape]:
+async def _paced_shapes(found: Sequence[Host], failed_check_node_ids: set[str]) -> list[CapacityShape]:
     slices = paced_slices(found, _HOSTS_PER_SLICE)
-    return [_shape(host, check_failed=host.node_id in failed_checks) async for chunk in slices for host in chunk]
+    return [
+        _shape(host, check_failed=host.node_id in failed_check_node_ids) async for chunk in slices for host in chunk
+    ]
 
 
 def _shape(host: Host, *, check_failed: bool) -> CapacityShape:

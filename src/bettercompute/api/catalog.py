@@ -50,8 +50,8 @@ async def list_plans(
     """List the plans that are on sale, by name. A customer sees those that it may order."""
     database = context.database
     customer = await _customer(database, caller)
-    later = [plan for plan in await stored_catalog.plans(database) if plan.name > (after or "")]
-    page = [plan for plan in later if customer is None or plan.name in customer.plans][:limit]
+    after_cursor = [plan for plan in await stored_catalog.plans(database) if plan.name > (after or "")]
+    page = [plan for plan in after_cursor if customer is None or plan.name in customer.plans][:limit]
     return Page(items=await _shapes(database, page, caller), next=next_cursor(page, limit, lambda last: last.name))
 
 
@@ -107,6 +107,7 @@ async def get_prices(context: Context, caller: callers.AnyViewerOrSelfService) -
 @router.patch("/prices")
 async def update_prices(request: PricesChange, context: Context, caller: callers.Admin, once: Once) -> PricesShape:
     """Change prices from now on, also for what customers have. Bookings keep the price that they were made at."""
+    # Prices are one flat mapping. The key of a named price is a prefix and the name, such as that of a GPU model.
     changes = request.model_dump(include=set(tariff.ITEMS), exclude_unset=True)
     changes |= {tariff.GPU + model: price for model, price in request.gpus.items()}
     changes |= {tariff.MACHINE + plan: price for plan, price in request.machines.items()}
@@ -140,8 +141,8 @@ def _plan_fields(request: PlanChange) -> dict[str, Any]:
 async def _shapes(queries: Queries, plans: Sequence[Plan], caller: Principal) -> list[PlanShape]:
     blanked_fields = {} if caller.is_staff else {"selector": "", "pool": ""}
     currency = (await ledger.state(queries)).currency
-    found = await networks.get_many(queries, [plan.network for plan in plans])
-    reachability = {plan.network: _reachability(found.get(plan.network)) for plan in plans}
+    networks_by_name = await networks.get_many(queries, [plan.network for plan in plans])
+    reachability = {plan.network: _reachability(networks_by_name.get(plan.network)) for plan in plans}
     prices = await catalog.prices(queries)
     shapes = []
     for plan in plans:

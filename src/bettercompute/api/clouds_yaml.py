@@ -50,14 +50,15 @@ async def create_clouds_yaml(
     request: CloudsYamlRequest | None = None,
 ) -> CloudsYamlShape:
     """Create a token as `POST /v1/api-tokens` does, and return it in a `clouds.yaml` for OpenStack's clients."""
-    body, url = request or CloudsYamlRequest(), url_of(http)
+    body = request or CloudsYamlRequest()
+    openstack_url = url_of(http)  # built from the proxy's headers
     if caller.owner is None:
         raise refuse(Reason.BAD_REQUEST, "this token is the provider's: use a customer's token with self-service")
     if context.openstack_region is None:
         raise refuse(Reason.BAD_REQUEST, "the OpenStack API is switched off: contact support to get it")
     # The OpenStack service catalog also derives its URLs from the proxy's headers. If those are wrong, clients
     # would send their token to the wrong URL, perhaps without TLS.
-    proxy_address = url.removesuffix("/openstack")
+    proxy_address = openstack_url.removesuffix("/openstack")
     if body.address is not None and _normalized(body.address) != _normalized(proxy_address):
         problem = f"you have reached this cloud at {shown(body.address)}, but its proxy reports {shown(proxy_address)}"
         raise refuse(Reason.BAD_REQUEST, f"{problem}: contact support to pass on Host and X-Forwarded-Proto")
@@ -74,7 +75,7 @@ async def create_clouds_yaml(
         # The name of a customer's token ends with `:OWNER`.
         "name": token.name.partition(":")[0],
         "secret": token_text(secret),
-        "auth_url": f"{url}/identity/v3",
+        "auth_url": f"{openstack_url}/identity/v3",
         # `kept_region` is set if the customer has a region name of its own.
         "region": (customer and customer.kept_region) or context.openstack_region,
     }

@@ -38,16 +38,20 @@ router = APIRouter(prefix="/v1/bookings/{booking_id}/cluster", tags=["bookings"]
 _BookingId = Annotated[Id, Path(description="A booking's id, or the first 8 or more characters of it.")]
 
 
-async def _visible(booking_id: _BookingId, context: Context, request: HTTPConnection) -> Booking:
+async def _find_visible_booking(booking_id: _BookingId, context: Context, request: HTTPConnection) -> Booking:
     return await bookings.find(context.database, booking_id, scope_of(authenticated(request)))
 
 
-_Visible = Annotated[Booking, Depends(_visible)]
+_VisibleBooking = Annotated[Booking, Depends(_find_visible_booking)]
 
 
 @router.post("", status_code=201)
 async def create_cluster(
-    request: ClusterRequest, context: Context, caller: callers.OperatorOrSelfService, booking: _Visible, once: Once
+    request: ClusterRequest,
+    context: Context,
+    caller: callers.OperatorOrSelfService,
+    booking: _VisibleBooking,
+    once: Once,
 ) -> ClusterShape:
     """Create an instance on each node of a booking, on one private network and with SSH between them: all or none.
 
@@ -87,14 +91,14 @@ async def create_cluster(
 
 
 @router.get("")
-async def get_cluster(context: Context, caller: callers.ViewerOrCustomer, booking: _Visible) -> ClusterShape:
+async def get_cluster(context: Context, caller: callers.ViewerOrCustomer, booking: _VisibleBooking) -> ClusterShape:
     """Show a booking's cluster with its instances, or why it could not be created."""
     return await _shape(context.database, await clusters.find(context.database, booking.booking_id), caller)
 
 
 @router.delete("")
 async def delete_cluster(
-    context: Context, caller: callers.OperatorOrSelfService, booking: _Visible, why: WhyQuery = ""
+    context: Context, caller: callers.OperatorOrSelfService, booking: _VisibleBooking, why: WhyQuery = ""
 ) -> ClusterShape:
     """Delete a cluster's instances with their disks, and its network unless others have joined it."""
 

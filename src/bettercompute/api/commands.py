@@ -76,12 +76,14 @@ async def preview(
 ) -> Preview:
     """Check a run or a rollout and return its nodes, without making commands. A run takes at most 20,000 of them."""
     run = await _enqueue_request(request, context, caller)
+    # The preview may be of a rollout, which takes more nodes than a run.
     plan = await plan_run(context.database, replace(run, targets=replace(run.targets, nodes_max=ROLLOUT_NODES_MAX)))
+    needs_occupancy = plan.kind.disturbs or with_occupancy
     targets: list[Asked] = []
     occupancy_by_node, occupancy_shapes = {}, {}
     for page in stored_rollouts.pages_of(plan.nodes):
         targets += [Asked(node_id=node.node_id, state=node.state) for node in page]
-        if plan.kind.disturbs or with_occupancy:
+        if needs_occupancy:
             page_occupancy = await visible_occupancy(context.database, caller, [node.node_id for node in page])
             occupancy_by_node.update(page_occupancy)
             occupancy_shapes.update(
@@ -94,7 +96,7 @@ async def preview(
         approvals_required=plan.approvals_required,
         destructive=plan.kind.destructive,
     )
-    if plan.kind.disturbs or with_occupancy:
+    if needs_occupancy:
         answer.affects = summarize(occupancy_by_node) if plan.kind.disturbs else ""
         answer.occupancy = occupancy_shapes
     return answer
@@ -160,7 +162,8 @@ async def list_commands(
         raise await no_node(context.database, [node_id])
     states = None if state is None else [command_state(name.strip()) for name in state.split(",")]
     if batch_id is not None:
-        if not await commands.list_batch(context.database, batch_id=batch_id, page_size=1):
+        has_commands = bool(await commands.list_batch(context.database, batch_id=batch_id, page_size=1))
+        if not has_commands:
             if await stored_rollouts.get(context.database, rollout_ids=[batch_id]):
                 return Page(items=[], next=None)  # the batch of a rollout that has not started any node yet
             raise no_batch(batch_id)

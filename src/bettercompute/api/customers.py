@@ -54,7 +54,7 @@ _Name = Annotated[Id, Path(description="The customer's name, with the case that 
 router = APIRouter(prefix="/v1", tags=["customers"])
 
 
-class _Expiry(Model):
+class _Expiry(Model):  # what is stored of a new link for a repeated request; `once.with_secret` handles its secret
     expires_at_ms: int
 
 
@@ -65,7 +65,7 @@ async def get_account(context: Context, caller: callers.ViewerOrSelfService) -> 
         raise refuse(
             Reason.NOT_FOUND, "this token is the provider's: `better-compute customers show NAME` shows an account"
         )
-    return await _read(context.database, caller.owner, caller)
+    return await _read_customer(context.database, caller.owner, caller)
 
 
 @router.get("/customers")
@@ -109,7 +109,7 @@ async def add_customer(request: CustomerRequest, context: Context, caller: calle
         await _set_spending_limit(context, transaction, caller, request.name, request, may_replace=False)
         if request.shop_client is not None:
             await shop_clients.assign(context, transaction, request.name, request.shop_client, asked_by=caller.name)
-        return await _read(transaction, request.name, caller)
+        return await _read_customer(transaction, request.name, caller)
 
     return await once(CustomerShape, work)
 
@@ -117,7 +117,7 @@ async def add_customer(request: CustomerRequest, context: Context, caller: calle
 @router.get("/customers/{name:path}")
 async def get_customer(name: _Name, context: Context, caller: callers.Viewer) -> CustomerShape:
     """Show a customer."""
-    return await _read(context.database, name, caller)
+    return await _read_customer(context.database, name, caller)
 
 
 @router.patch("/customers/{name:path}")
@@ -140,7 +140,7 @@ async def update_customer(
         )
         if request.shop_client is not None:
             await shop_clients.assign(context, transaction, name, request.shop_client, asked_by=caller.name)
-        return await _read(transaction, name, caller)
+        return await _read_customer(transaction, name, caller)
 
     return await once(CustomerShape, work)
 
@@ -183,7 +183,7 @@ async def terminate_customer(
     async def work(transaction: Transaction) -> CustomerShape:
         requester = asker_of(context, caller, why=body.why)
         await termination.request(requester, transaction, name, keep_backups_days=body.keep_backups_days)
-        return await _read(transaction, name, caller)
+        return await _read_customer(transaction, name, caller)
 
     return await once(CustomerShape, work)
 
@@ -248,15 +248,18 @@ async def _set_suspended(
     is_shop = caller.role is Role.SHOP
     if suspended:
         await accounts.suspend(context, transaction, name, why=why, asked_by=caller.name, is_shop=is_shop)
-    elif await accounts.resume(context, transaction, name, why=why, asked_by=caller.name, is_shop=is_shop):
-        # `resume` returns True if resuming also undoes a termination.
-        await termination.cancel(context, transaction, name, asked_by=caller.name)
+    else:
+        undoes_termination = await accounts.resume(
+            context, transaction, name, why=why, asked_by=caller.name, is_shop=is_shop
+        )
+        if undoes_termination:
+            await termination.cancel(context, transaction, name, asked_by=caller.name)
     # Suspend or resume the first instances now. For most customers that is all of them; the rest follow later.
     await suspension.take_step(context, transaction, name=name)
-    return await _read(transaction, name, caller)
+    return await _read_customer(transaction, name, caller)
 
 
-async def _read(queries: Queries, name: str, caller: Principal) -> CustomerShape:
+async def _read_customer(queries: Queries, name: str, caller: Principal) -> CustomerShape:
     return (await _shapes(queries, [await accounts.find(queries, name)], caller))[0]
 
 
@@ -265,26 +268,27 @@ async def _shapes(queries: Queries, found: Sequence[Customer], caller: Principal
     month = charges.day_at(ledger_state.now_ms).replace(day=1)
     names = [customer.name for customer in found]
     billed_this_month = await ledger.booked(queries, names, from_day=month, until_day=charges.month_after(month))
-    resource_counts, quota_usage = (
-        await customers.belongings_of_each(queries, names),
-        await customers.holding_of_each(queries, names),
-    )
+    resource_counts = await customers.belongings_of_each(queries, names)
+    quota_usage = await customers.holding_of_each(queries, names)
     suspended = [customer.name for customer in found if customer.state is CustomerState.SUSPENDED]
     still_running = await customers.not_off_of_each(queries, suspended, page_size=_STILL_RUNNING_LISTED_MAX)
     terminations = await termination.find_unfinished(queries, suspended) if suspended else {}
-    on_sale, prices = await stored_catalog.plans(queries), await catalog.prices(queries)
+    on_sale = await stored_catalog.plans(queries)
+    prices = await catalog.prices(queries)
     shop_prefixes = await shop_orders.list_customer_name_prefixes(queries)
-    pooled_plans, shapes = {plan.name for plan in on_sale if plan.pool}, []
+    pooled_plans = {plan.name for plan in on_sale if plan.pool}
+    shapes = []
     for customer in found:
-        # A loophole is a resource that the customer could get with neither a quota nor a price.
-        found_loopholes = (
-            loopholes.find(customer.terms, on_sale=on_sale, prices=prices, shop_prefixes=shop_prefixes)
-            if caller.is_staff
-            else []
-        )
-        shop_warnings = accounts.shop_warnings(customer) if caller.is_staff else []
-        belongings, is_suspended = resource_counts[customer.name], customer.state is CustomerState.SUSPENDED
+        warnings: list[str] = []
+        if caller.is_staff:
+            # A loophole is a resource that the customer could get with neither a quota nor a price.
+            its_loopholes = loopholes.find(customer.terms, on_sale=on_sale, prices=prices, shop_prefixes=shop_prefixes)
+            warnings += accounts.shop_warnings(customer)
+            warnings += [f"{loophole.problem}: {loophole.fix}" for loophole in its_loopholes]
+        counts = resource_counts[customer.name]
+        is_suspended = customer.state is CustomerState.SUSPENDED
         running_termination = terminations.get(customer.name)
+        termination_message = "" if running_termination is None else running_termination.message
         shapes.append(
             CustomerShape(
                 name=customer.name,
@@ -296,9 +300,9 @@ async def _shapes(queries: Queries, found: Sequence[Customer], caller: Principal
                 plans=list(customer.plans),
                 quotas=dict(customer.quotas),
                 held=quota_usage[customer.name]._asdict(),
-                bookings=belongings["bookings"],
-                machines=belongings["machines"],
-                volumes_offered=belongings["volumes"] > 0 or not pooled_plans.isdisjoint(customer.plans),
+                bookings=counts["bookings"],
+                machines=counts["machines"],
+                volumes_offered=counts["volumes"] > 0 or not pooled_plans.isdisjoint(customer.plans),
                 # Settled: the last suspension or resumption has been applied to all instances.
                 settled=not customer.unsettled,
                 operation_id=operations.id_for_suspension(
@@ -313,10 +317,8 @@ async def _shapes(queries: Queries, found: Sequence[Customer], caller: Principal
                 suspend_at_limit=customer.suspend_at_limit,
                 spending_percent=customer.spending_percent,
                 terminating=running_termination is not None,
-                termination_message=running_termination.message
-                if running_termination is not None and caller.is_staff
-                else "",
-                warnings=[*shop_warnings, *(f"{loophole.problem}: {loophole.fix}" for loophole in found_loopholes)],
+                termination_message=termination_message if caller.is_staff else "",
+                warnings=warnings,
                 # The shop's id of the client who has this account, and whether the shop has terminated the account.
                 shop_client=customer.shop_client,
                 shop_terminated=customer.shop_terminated,

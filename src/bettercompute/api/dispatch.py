@@ -106,6 +106,7 @@ async def resume_dispatch(request: ResumeDispatch, context: Context, caller: cal
 
 async def _shape(context: ApiContext, caller: Principal, *, kind: str | None = None) -> DispatchShape:
     pauses = await dispatch_pauses.in_force(context.database)
+    applicable_pauses = pauses if kind is None else holding(pauses, [kind_named(kind).name])
     return DispatchShape(
         pauses=[
             PauseShape(
@@ -116,8 +117,7 @@ async def _shape(context: ApiContext, caller: Principal, *, kind: str | None = N
                 ends_at=rfc3339(pause.ends_at_ms),
                 text=pause.sentence_with_times,
             )
-            # `holding` selects the pauses that apply to this kind.
-            for pause in (pauses if kind is None else holding(pauses, [kind_named(kind).name]))
+            for pause in applicable_pauses
         ],
         heedless_gateways=await dispatch_pauses.heedless_gateways(context.database) if caller.labels is None else [],
     )

@@ -54,7 +54,7 @@ FOLLOW_S = 3_600.0
 EVENT_STREAM = "text/event-stream"
 _TYPES_MAX = 100
 
-_DROPPED = (
+_DROPPED_FRAME = (
     "event: dropped\ndata: "
     + json.dumps(
         {
@@ -110,8 +110,8 @@ async def list_events(
     event_filter = partial(_visible_events, context, caller, node_id, patterns)
     since_position = 0
     if since is not None:
-        found = await outbox.position_at(context.database, since_ms=int(since.timestamp() * 1000))
-        since_position = bounds.last_position + 1 if found is None else found
+        first_since = await outbox.position_at(context.database, since_ms=int(since.timestamp() * 1000))
+        since_position = bounds.last_position + 1 if first_since is None else first_since  # None: no event is so new
     if EVENT_STREAM in accept:
         position = last_event_id if last_event_id is not None else after
         if position is not None and position > bounds.last_position:
@@ -125,7 +125,7 @@ async def list_events(
         if since is not None:
             position = max(position or 0, since_position - 1)
         return _subscribe(context, position if position is not None else bounds.last_position, event_filter, caller)
-    oldest_kept = bounds.first_position or bounds.last_position + 1
+    oldest_kept = bounds.first_position or bounds.last_position + 1  # an empty span if no event is kept
     span = _span_to_scan(max(since_position, oldest_kept), bounds.last_position, after=after, newest_first=newest_first)
     page = await outbox.read_span(
         context.database,
@@ -203,7 +203,7 @@ class EventStream(StreamingResponse):
             _log.warning(
                 "disconnected an event stream client that stopped reading", reason=Reason.SLOW_CONSUMER, after_s=SEND_S
             )
-            final_chunk = _DROPPED.encode()
+            final_chunk = _DROPPED_FRAME.encode()
         finally:
             # Unsubscribe first, so that a stalled reader no longer counts against SUBSCRIBERS_MAX.
             assert isinstance(self.body_iterator, AsyncGenerator)
@@ -224,11 +224,11 @@ async def follow(
     """Yield server-sent events after a position, filtered by `wanted`, for up to an hour while `caller` has access."""
     context.finished.subscribers += 1
     try:
-        first = (await outbox.bounds(context.database)).first_position
+        oldest_kept = (await outbox.bounds(context.database)).first_position
         # Tell the client if events that it has not read were already deleted.
-        if first is not None and after + 1 < first:
-            yield _frame("gap", {"after": after, "first_position": first}, position=first - 1)
-            after = first - 1
+        if oldest_kept is not None and after + 1 < oldest_kept:
+            yield _frame("gap", {"after": after, "first_position": oldest_kept}, position=oldest_kept - 1)
+            after = oldest_kept - 1
         else:
             # Send the start position, so that a client that loses the connection before the first event can resume.
             yield f": {after}\nid: {after}\n\n"
@@ -244,7 +244,7 @@ async def follow(
                 if caller is not None and not await api_tokens.still_allowed(
                     context.database, name=caller.name, session_id=caller.session_id
                 ):
-                    return
+                    return  # the token or the session has ended since the stream began
                 yield "".join(_frame(event.type, shape, position=event.position) for event, shape in shapes)
                 idle_since_s = now_s
             elif now_s - idle_since_s > KEEP_ALIVE_S:

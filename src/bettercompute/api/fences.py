@@ -35,16 +35,13 @@ async def list_fences(
 ) -> Page[FenceShape]:
     """List the fences of hosts in storage pools, the newest first. Lifted ones are kept as long as commands."""
     page = await fences.list_page(context.database, before=after, page_size=limit)
-    instance_ids = {
-        instance_id
-        for fence in page
-        for data in [FenceData.of(fence.data)]
-        for instance_id in (*data.waiting, *data.restarted)
-    }
+    fence_data = [FenceData.of(fence.data) for fence in page]
+    instance_ids = {instance_id for data in fence_data for instance_id in (*data.waiting, *data.restarted)}
     names = {
         instance.instance_id: instance.entry.name
         for instance in await instances.get_many(context.database, list(instance_ids))
     }
+    # Each VM that has left is started by its own workflow. Its error, if any, is shown instead of the new host.
     running_restarts = await instance_workflows.running_of_type(context.database, restarts.TYPE)
     restart_errors = {
         restarts.instance_id_of(restart): restart.message for restart in running_restarts if restart.message

@@ -91,7 +91,8 @@ async def add_firewall(
     owner = owner_for(caller, request.owner or None)
 
     async def work(transaction: Transaction) -> FirewallShape:
-        return _shape(await firewalls.add(asker_of(context, caller), transaction, change, owner=owner), Use())
+        firewall = await firewalls.add(asker_of(context, caller), transaction, change, owner=owner)
+        return _shape(firewall, Use())  # a new firewall has no members
 
     return await once(FirewallShape, work)
 
@@ -138,7 +139,7 @@ async def update_firewall(
         return await _changed_shape(transaction, changed)
 
     shape = await once(ChangedFirewallShape, work)
-    return shape if request.dry_run else await _await_members(context.database, shape)
+    return shape if request.dry_run else await _wait_for_members(context.database, shape)
 
 
 @router.delete("/firewalls/{name}", status_code=204)
@@ -161,13 +162,14 @@ async def recover_firewall(
     owner: OwnerQuery = None,
 ) -> ChangedFirewallShape:
     """After a database restore, add a firewall again with its id and its newest rules, which hosts have reported."""
-    requester, name = asker_of(context, caller), None if request is None else request.name
+    requester = asker_of(context, caller)
+    name = None if request is None else request.name
 
     async def work(transaction: Transaction) -> ChangedFirewallShape:
         changed = await firewalls.recover(requester, transaction, firewall_id.lower(), owner=owner, name=name)
         return await _changed_shape(transaction, changed)
 
-    return await _await_members(context.database, await once(ChangedFirewallShape, work))
+    return await _wait_for_members(context.database, await once(ChangedFirewallShape, work))
 
 
 @router.post("/firewall-previews")
@@ -180,7 +182,7 @@ async def preview_firewalls(
     return _change_shape(await firewall_members.preview(context.database, instance, settings))
 
 
-async def _await_members(database: Database, shape: ChangedFirewallShape) -> ChangedFirewallShape:
+async def _wait_for_members(database: Database, shape: ChangedFirewallShape) -> ChangedFirewallShape:
     """Wait for the members to get the change. A program that then reads a member expects the new rules."""
     firewall = Firewall(firewall_id=shape.firewall_id, owner=shape.owner, name=shape.name)
     for _ in range(_WAIT_POLLS):
@@ -219,14 +221,14 @@ def _shape(firewall: Firewall, use: Use) -> FirewallShape:
 
 def _rule_shape(firewall: Firewall, text: str) -> FirewallRuleShape:
     rule = rules.parse_rule(text.removeprefix(OUT))
-    number = int(rule.protocol) if rule.protocol.isdigit() else None
+    protocol_number = int(rule.protocol) if rule.protocol.isdigit() else None
     return FirewallRuleShape(
         rule_id=firewall.rule_id(text),
         rule=text,
         description=firewall.all_rules[text],
         annotation=firewall.annotations.get(text, ""),
-        protocol="ip" if number else rule.protocol or "all",
-        protocol_number=number,
+        protocol="ip" if protocol_number else (rule.protocol or "all"),
+        protocol_number=protocol_number,
         icmp_type=rule.icmp_type if rule.HasField("icmp_type") else None,
         icmp_code=rule.icmp_code if rule.HasField("icmp_code") else None,
         port_min=rule.port_min or None,
