@@ -34,8 +34,8 @@ _OFFSET: Final = re.compile(r"(?:utc|gmt)?([+-])([0-9]{1,2})(?::?([0-9]{2}))?", 
 # An ISO week date, such as 2031-W11-1.
 _WEEK_DATE: Final = re.compile(r"^[0-9]{4}-W[0-9]{2}(-[1-7])?", re.IGNORECASE)
 # A date that ends in its year, such as 10.03.2031. The groups are its three numbers and the rest of the text.
-_DAY_FIRST: Final = re.compile(r"([0-9]{1,2})[./-]([0-9]{1,2})[./-]([0-9]{4})\b(.*)")
-_MONTHS: Final = re.compile(r"([0-9]{1,3})\s*(mo|months?|y|years?)", re.IGNORECASE)
+_YEAR_LAST: Final = re.compile(r"([0-9]{1,2})[./-]([0-9]{1,2})[./-]([0-9]{4})\b(.*)")
+_MONTHS_OR_YEARS: Final = re.compile(r"([0-9]{1,3})\s*(mo|months?|y|years?)", re.IGNORECASE)
 # Ambiguous abbreviations, with what to suggest instead. CST or IST means several zones, and people write PST even
 # when they mean summer time.
 _ABBREVIATIONS: Final = {
@@ -102,7 +102,8 @@ def zone_named_in(text: str) -> tzinfo | None:
 def split_time_and_zone(text: str) -> tuple[str, tzinfo | None]:
     """Split `14:05 Asia/Seoul` into the time and its zone. Raises `typer.BadParameter` for an unclear zone."""
     # Group 1 ends in a time with a colon. Group 2 is the word after it, which may be a zone.
-    if (found := re.fullmatch(r"(.*:[0-9.]+) +([A-Za-z][A-Za-z0-9_/+:-]{2,})", text)) is None or found[2] == "ago":
+    found = re.fullmatch(r"(.*:[0-9.]+) +([A-Za-z][A-Za-z0-9_/+:-]{2,})", text)
+    if found is None or found[2] == "ago":
         return text, None
     try:
         return found[1], _zone(found[2])
@@ -114,11 +115,12 @@ def split_time_and_zone(text: str) -> tuple[str, tzinfo | None]:
 
 def _match(text: str) -> re.Match[str] | None:
     """Match a date or time. A number is a time of day only after a day, with a colon, or with am or pm."""
-    found = _MOMENT.fullmatch(_WEEK_DATE.sub(_week_date, " ".join(text.split())))
+    found = _MOMENT.fullmatch(_WEEK_DATE.sub(_week_date_to_calendar_date, " ".join(text.split())))
     return found if found and (found["word"] or found["year"] or found["colon"] == ":" or found["half"]) else None
 
 
-def _week_date(found: re.Match[str]) -> str:
+def _week_date_to_calendar_date(found: re.Match[str]) -> str:
+    """Rewrite an ISO week date as YYYY-MM-DD. An invalid one is left as it is."""
     try:
         return date.fromisoformat(found[0].upper()).isoformat()
     except ValueError:
@@ -132,9 +134,9 @@ def _refuse_ambiguous(text: str) -> None:
     # A bare number that could be an hour of the day, such as `9` or `9.30`.
     if found := re.fullmatch(r"([01]?[0-9]|2[0-3])(?:\.([0-5][0-9]))?", text):
         raise _AmbiguousTime(f"may mean a time of day or hours: write {found[1]}:{found[2] or '00'} or {text}h")
-    if found := _DAY_FIRST.fullmatch(text):
+    if found := _YEAR_LAST.fullmatch(text):
         first, second, year, rest = int(found[1]), int(found[2]), found[3], found[4]
-        orders = ((second, first), (first, second))
+        orders = ((second, first), (first, second))  # (month, day): 10.03 is 10 March, or in the US October 3
         meanings = dict.fromkeys(f"{year}-{month:02}-{day:02}{rest}" for month, day in orders if month <= 12)
         if meanings:
             raise _AmbiguousTime(f"does not begin with its year: write {' or '.join(meanings)}")
@@ -143,7 +145,7 @@ def _refuse_ambiguous(text: str) -> None:
 def _add_duration(after: datetime, text: str, zone: tzinfo | None) -> datetime:
     """Return `after` plus the duration in `text`. Months and years are counted by the calendar."""
     text = text.removeprefix("+").removeprefix("in ").strip()
-    if found := _MONTHS.fullmatch(text):
+    if found := _MONTHS_OR_YEARS.fullmatch(text):
         wall = after.astimezone(zone).replace(tzinfo=None)
         added_months = int(found[1]) * (12 if found[2][0] in "yY" else 1)
         year, month = divmod(wall.year * 12 + wall.month - 1 + added_months, 12)  # `month` counts from 0
@@ -156,6 +158,7 @@ def _add_duration(after: datetime, text: str, zone: tzinfo | None) -> datetime:
 
 def _resolve_moment(found: re.Match[str], *, after: datetime, zone: tzinfo | None) -> datetime:
     """Return the moment that a match of `_MOMENT` names. Without a day, it is the first one later than `after`."""
+    # In `2031-03-10-09:00`, the end may be 9 o'clock or a UTC offset.
     if found["zone"] and not found["hour"] and found["zone"][0] in "+-":
         head, rest = found[0].removesuffix(found["zone"]).strip(), found["zone"]
         raise _AmbiguousTime(f"may end in a time or in a zone: write '{head} {rest[1:]}' or '{head} 00:00{rest}'")
@@ -173,7 +176,8 @@ def _resolve_moment(found: re.Match[str], *, after: datetime, zone: tzinfo | Non
     wall = datetime.combine(day, time()) + clock
     # `fold=1` selects the second occurrence of a wall-clock time that repeats when daylight saving time ends.
     moment, repeated = _in_zone(wall, zone), _in_zone(wall.replace(fold=1), zone)
-    if moment.replace(tzinfo=None) != wall:
+    is_skipped_by_clock_change = moment.replace(tzinfo=None) != wall
+    if is_skipped_by_clock_change:
         raise _AmbiguousTime("does not exist here, because the clocks go forward: add an offset, such as +01:00")
     if repeated != moment:
         raise _AmbiguousTime(

@@ -31,7 +31,7 @@ LINE_EVERY_S = 5.0
 # The most nodes that a message lists by name.
 NAMED_MAX = 20
 # How long to wait for the next node to arrive elsewhere: longer than a daemon's longest back-off.
-_ARRIVAL_S = 75.0
+_NEXT_ARRIVAL_TIMEOUT_S = 75.0
 _NO_OTHER_GATEWAY = "no other gateway takes sessions"
 
 
@@ -121,7 +121,7 @@ def drain(
     sentence = f"{gateway_id} holds no session: it may be stopped"
     if arrived := gateway.get("arrived"):
         sentence = f"{output.pluralize(arrived, 'node')} arrived at other gateways; {sentence}"
-    if tunnels := _tunnels(gateway):
+    if tunnels := _describe_tunnels(gateway):
         sentence += f", which cuts {tunnels}"
     _print_outcome(gateway, "drained", sentence, json=json)
 
@@ -136,7 +136,7 @@ def _has_stopped(gateway: dict[str, Any]) -> bool:
     return gateway["retired_at"] is not None and not gateway.get("live_processes")
 
 
-def _tunnels(gateway: dict[str, Any]) -> str:
+def _describe_tunnels(gateway: dict[str, Any]) -> str:
     """Return `1 open tunnel` or `2 open tunnels`. Empty: there are none, or the API is too old to report them."""
     count = gateway.get("tunnels", 0)
     return f"{count} open tunnel{'' if count == 1 else 's'}" if count else ""
@@ -146,6 +146,7 @@ def _split_by_server(client: ApiClient, gateway_id: str) -> tuple[list[str], lis
     """Return the ids that a drain of this gateway covers, and the other gateways."""
     items = client.get("/v1/gateways")["items"]
     server = next((item.get("server") for item in items if item["gateway_id"] == gateway_id), None)
+    # The gateway processes of one server share a port, so a drain covers all of them.
     drained = [item["gateway_id"] for item in items if item["server"] == server] if server else [gateway_id]
     return drained, [item for item in items if item["gateway_id"] not in drained]
 
@@ -175,13 +176,14 @@ def _wait_until_empty(client: ApiClient, gateway: dict[str, Any], *, until_s: fl
 
 def _wait_for_arrivals(client: ApiClient, gateway: dict[str, Any], *, until_s: float) -> Any:
     """Wait until all nodes that left are connected elsewhere, or no more arrive. Return the gateway's last status."""
-    path, fewest, progress_at = path_of("gateways", gateway["gateway_id"]), gateway["missing"], time.monotonic()
+    path = path_of("gateways", gateway["gateway_id"])
+    fewest_missing, last_arrival_at = gateway["missing"], time.monotonic()
 
     def is_done(found: dict[str, Any]) -> bool:
-        nonlocal fewest, progress_at
-        if found["missing"] < fewest:
-            fewest, progress_at = found["missing"], time.monotonic()
-        return not found["missing"] or time.monotonic() >= progress_at + _ARRIVAL_S
+        nonlocal fewest_missing, last_arrival_at
+        if found["missing"] < fewest_missing:
+            fewest_missing, last_arrival_at = found["missing"], time.monotonic()
+        return not found["missing"] or time.monotonic() >= last_arrival_at + _NEXT_ARRIVAL_TIMEOUT_S
 
     return poll_until(lambda: client.get(path), is_done, until_s=until_s, longest_s=POLL_S)
 
@@ -247,7 +249,7 @@ class _Progress:
             transient=True,
         )
         self._task = self._bar.add_task(
-            f"draining {gateway['gateway_id']}", total=self._total, tunnels=_tunnels(gateway)
+            f"draining {gateway['gateway_id']}", total=self._total, tunnels=_describe_tunnels(gateway)
         )
 
     def __enter__(self) -> Callable[[dict[str, Any]], None]:
@@ -261,7 +263,7 @@ class _Progress:
         # A node that was still connecting when the drain began may raise the total.
         self._total = max(self._total, gateway["nodes"])
         moved = self._total - gateway["nodes"]
-        self._bar.update(self._task, completed=moved, total=self._total, tunnels=_tunnels(gateway))
+        self._bar.update(self._task, completed=moved, total=self._total, tunnels=_describe_tunnels(gateway))
         reported_at, reported_nodes = self._last_report
         if gateway["nodes"] == reported_nodes or not self._is_line_due(reported_at):
             return
@@ -275,7 +277,7 @@ class _Progress:
                 }
             )
         else:
-            tunnels = f"; it has {_tunnels(gateway)}" if _tunnels(gateway) else ""
+            tunnels = f"; it has {_describe_tunnels(gateway)}" if _describe_tunnels(gateway) else ""
             output.note(f"{moved} of {self._total} sessions have left {gateway['gateway_id']}{tunnels}")
         self._last_report = (time.monotonic(), gateway["nodes"])
 

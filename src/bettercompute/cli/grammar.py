@@ -37,7 +37,7 @@ _LIKE_A_DURATION: Final = re.compile(r"-?[\d.,:]+ ?[A-Za-z]*|(?:[\d.]+ ?[dhms][a
 _LIKE_AN_ID: Final = re.compile(r"(?=.*[abcef])[0-9a-f]{4,}")
 
 
-# Typed as Any because typer vendors click, whose classes have no public name.
+# Options, parameters and contexts below are typed as Any, because typer vendors click and does not export its classes.
 
 
 def shown_names(option: Any) -> list[str]:
@@ -112,11 +112,12 @@ def _rewrite_wait_and_detach(ctx: Any, args: list[str], options: dict[str, Any])
     dropped: set[int] = set()
     for index in indexes:
         if args[index] == _DETACH and _DETACH not in options:
-            if options[_WAIT].default is None:
+            waits_by_default = options[_WAIT].default is not None
+            if not waits_by_default:
                 dropped.add(index)
         elif args[index].partition("=")[0] == _WAIT:
             next_word = args[index + 1] if index + 1 < len(args) else ""
-            has_duration = args[index] != _WAIT or _is_wait_duration(next_word)
+            has_duration = args[index] != _WAIT or _is_wait_duration(next_word)  # `--wait=5m` or `--wait 5m`
             if _WAIT not in options:
                 if has_duration:
                     ctx.fail(f"it waits until the work has ended: give {_WAIT} no duration")
@@ -154,6 +155,7 @@ def _help_text(parameter: Any) -> str:
     text, default = parameter.help or "", parameter.default
     if parameter.required and parameter.param_type_name == "option":
         return f"{text} Required.".lstrip()
-    if isinstance(default, str | int | float) and not isinstance(default, bool) and default != "":
+    is_default_shown = isinstance(default, str | int | float) and not isinstance(default, bool) and default != ""
+    if is_default_shown:
         return text if "Default" in text else f"{text} Default: {default}.".lstrip()
     return str(text)

@@ -51,12 +51,13 @@ def describe_disks(disks: Iterable[dict[str, Any]]) -> str:
     for disk in disks:
         kind = describe_bytes(disk.get("size_bytes", 0)), disk.get("transport", "")
         groups.setdefault(kind, []).append(disk.get("name", "?"))
-    words = [
-        f"{names[0]} {size}"
-        if len(names) == 1
-        else " ".join(part for part in (f"{len(names)} x {size}", transport, f"({names[0]} to {names[-1]})") if part)
-        for (size, transport), names in groups.items()
-    ]
+    words = []
+    for (size, transport), names in groups.items():
+        if len(names) == 1:
+            words.append(f"{names[0]} {size}")
+        else:
+            parts = (f"{len(names)} x {size}", transport, f"({names[0]} to {names[-1]})")
+            words.append(" ".join(part for part in parts if part))
     return ", ".join(words) or "none"
 
 
@@ -65,8 +66,8 @@ def describe_gpus(gpus: dict[str, Any]) -> str:
     groups: dict[str, int] = {}
     for gpu in gpus.get("gpus", ()):
         name = gpu.get("name") or "?"
-        if parts := len(gpu.get("mig_devices", ())):
-            name += f" ({parts} MIG {'devices' if parts > 1 else 'device'})"
+        if mig_count := len(gpu.get("mig_devices", ())):
+            name += f" ({mig_count} MIG {'devices' if mig_count > 1 else 'device'})"
         groups[name] = groups.get(name, 0) + 1
     words = [f"{count} x {name}" if count > 1 else name for name, count in groups.items()]
     driver = gpus.get("nvidia_driver_version")

@@ -27,8 +27,8 @@ class HostChoices:
         from bettercompute.daemon.config import parse
 
         self._config = config
-        # Each key is copied, because the file that was named may be temporary.
-        self._keys = {
+        # `write` copies each key to a file beside the configuration, because the file that was named may be temporary.
+        self._release_keys_by_path = {
             config.with_name(f"release-{hashlib.sha256(pem.encode()).hexdigest()[:12]}.pub"): pem
             for pem in map(read_release_key, release_keys)
         }
@@ -37,7 +37,7 @@ class HostChoices:
         # The keys are (TOML table, key).
         chosen: dict[tuple[str, str], object] = {
             ("access", "root"): allow_root,
-            ("update", "release_keys"): list(map(str, self._keys)),
+            ("update", "release_keys"): list(map(str, self._release_keys_by_path)),
             ("websocket", "url"): websocket_url,
             ("websocket", "proxy_ca_file"): proxy_ca_file and str(Path(proxy_ca_file).absolute()),
         }
@@ -52,9 +52,9 @@ class HostChoices:
         """
         if not self._values:
             return []
-        for path, pem in self._keys.items():
+        for path, pem in self._release_keys_by_path.items():
             if not path.exists():
-                _replace(path, pem, mode=0o644)
+                _write_atomically(path, pem, mode=0o644)
         text = read_option_file(self._config, option="--config")
         try:
             present = files.parse_toml(text)
@@ -65,11 +65,12 @@ class HostChoices:
             for (table, key), value in self._values.items()
             if not isinstance(present.get(table), dict) or present[table].get(key) != value
         }
-        if any(value != {} for name, value in present.items() if name != "state_dir"):
+        has_settings = any(value != {} for name, value in present.items() if name != "state_dir")
+        if has_settings:
             return [f"[{table}] {line}" for (table, _), line in missing.items()]
         for (table, key), line in missing.items():
             text = _with_line(text, line, table=table, key=key)
-        _replace(self._config, text, mode=self._config.stat().st_mode)
+        _write_atomically(self._config, text, mode=self._config.stat().st_mode)
         return []
 
 
@@ -105,7 +106,7 @@ def _with_line(text: str, line: str, *, table: str, key: str) -> str:
     return before + rest[: default.start()] + line + rest[default.end() :]
 
 
-def _replace(path: Path, text: str, *, mode: int) -> None:
+def _write_atomically(path: Path, text: str, *, mode: int) -> None:
     partial = path.with_name(f"{path.name}.partial")
     partial.write_text(text, encoding="utf-8")
     partial.chmod(mode)

@@ -84,7 +84,7 @@ def fetch_installer(
     websocket_url: str | None,
     proxy_ca_file: str | None,
 ) -> dict[str, Any]:
-    """Return the answer of `/v1/install` for these choices."""
+    """Fetch the install script for these choices, together with the facts about it that `explain` prints."""
     # The keys are parsed here, so that a private key that is named by mistake is never sent.
     query = {
         "allow_root": allow_root,

@@ -50,7 +50,7 @@ def _install(config: Path | None, roles: list[str], *, per_user: bool, backups: 
     unit_texts = {
         name: units.unit(NAME, paths, command=[module, *words], unit_name=name) for name, words in commands.items()
     }
-    existing = units.installed(NAME, paths)
+    existing = units.installed(NAME, paths)  # the unit files from an earlier run, by service name
     system_user = "" if per_user else NAME
     has_units = bool(existing) or (not per_user and PACKAGED_UNIT.exists())
     if backups is not None:
@@ -66,7 +66,7 @@ def _install(config: Path | None, roles: list[str], *, per_user: bool, backups: 
 
     # Everything is installed. The rest prints the steps that are left to the operator.
     program = _program_command(per_user=per_user)
-    option = f"--config {shlex.quote(str(paths.config))}"
+    config_option = f"--config {shlex.quote(str(paths.config))}"
     # A server that runs only a gateway needs no setup: it uses the database and the keys of another server.
     gateway_only = set(roles) == {"gateway"}
     needs_migration = bool(unit_texts) and _has_external_database(paths.config) and not gateway_only
@@ -74,10 +74,11 @@ def _install(config: Path | None, roles: list[str], *, per_user: bool, backups: 
     may_be_upgrade = bool(existing and unit_texts) and not gateway_only
     setup = ["db migrate"] if needs_migration else []
     if may_be_upgrade:
-        output.note(f"if this is an upgrade, back up first: {program} db backup FILE {option}")
+        output.note(f"if this is an upgrade, back up first: {program} db backup FILE {config_option}")
     elif is_first_install:
         setup += ["pki init", "pki issue-gateway --san NAME_THAT_NODES_DIAL"]
-    steps = [f"{program} {words} {option}" for words in setup] + units.start_steps(paths, unit_texts, existing=existing)
+    steps = [f"{program} {subcommand} {config_option}" for subcommand in setup]
+    steps += units.start_steps(paths, unit_texts, existing=existing)
     if backups is not None:
         steps += _timer_steps(paths.systemctl, earlier_steps=steps)
     output.note("\n  ".join(["next:", *steps]))

@@ -38,12 +38,12 @@ def _add_why(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--why", metavar="TEXT", default="", help="The reason, for the audit log.")
 
 
-def _find(options: argparse.Namespace, name: str) -> tuple[ApiClient, Mapping[str, Any]]:
+def _fetch_instance(options: argparse.Namespace, name: str) -> tuple[ApiClient, Mapping[str, Any]]:
     api = ApiClient.from_environment(options.api)
     return api, api.get(path_of("instances", name))
 
 
-def _only_instance(options: argparse.Namespace) -> str:
+def _single_instance_name(options: argparse.Namespace) -> str:
     if len(options.words) > 1:
         raise refuse(Reason.BAD_REQUEST, f"{options.words[1]!a} is one argument too many: name one instance")
     return str(options.words[0])
@@ -65,10 +65,10 @@ def _add_ssh_options(parser: argparse.ArgumentParser) -> None:
 def _ssh(options: argparse.Namespace) -> int:
     destination, *arguments = options.words
     user, _, name = destination.rpartition("@")
-    api, instance = _find(options, name.removesuffix(_SUFFIX))
+    api, instance = _fetch_instance(options, name.removesuffix(_SUFFIX))
     if options.stdio:
         request = SshRequest(instance=instance["instance_id"], why=options.why)
-        return asyncio.run(_pipe(api, instance, request, LocalStreams()))
+        return asyncio.run(_relay(api, instance, request, LocalStreams()))
     proxy = ssh.proxy_command(options, "instances", "ssh")
     settings = ssh.settings_for(instance["instance_id"], proxy=proxy, host_key_alias=_host_key_alias(instance))
     if user := user or options.user:
@@ -88,9 +88,10 @@ def _host_key_alias(instance: Mapping[str, Any]) -> str:
     return f"{instance['instance_id']}-{instance['rebuilds']}{rescue}{_SUFFIX}"
 
 
-async def _pipe(
+async def _relay(
     api: ApiClient, instance: Mapping[str, Any], request: ConsoleRequest | SshRequest, streams: LocalStreams
 ) -> int:
+    """Connect the local streams to a new tunnel until it closes, and return the exit code."""
     tunnel = await open_tunnel(api, request.instance, request, noun="instances")
     if isinstance(tunnel, Closed):
         return finish(tunnel, node=instance["name"])
@@ -106,7 +107,7 @@ def _forward(options: argparse.Namespace) -> int:
         if text.count(":") > 1:
             raise refuse(Reason.BAD_REQUEST, f"{text!a} names a host, but a tunnel ends in the instance: write 8080:80")
     forwardings = [forward.parse_forwarding(text) for text in ports]
-    api, instance = _find(options, name)
+    api, instance = _fetch_instance(options, name)
     listeners = [
         forward.Listener(
             port=forwarding.port,
@@ -129,7 +130,7 @@ def _add_vnc_options(parser: argparse.ArgumentParser) -> None:
 def _vnc(options: argparse.Namespace) -> int:
     if not 0 <= options.port <= PORT_MAX:
         raise refuse(Reason.BAD_REQUEST, f"--port {options.port} is not a port: write one from 1 to {PORT_MAX}")
-    api, instance = _find(options, _only_instance(options))
+    api, instance = _fetch_instance(options, _single_instance_name(options))
     request = ConsoleRequest(instance=instance["instance_id"], name="vnc", why=options.why)
     listener = forward.Listener(port=options.port, request=request, target="the screen", other_port="--port 0")
     # Only on loopback, because the screen asks for no password.
@@ -144,10 +145,10 @@ def _add_console_options(parser: argparse.ArgumentParser) -> None:
 
 
 def _console(options: argparse.Namespace) -> int:
-    api, instance = _find(options, _only_instance(options))
+    api, instance = _fetch_instance(options, _single_instance_name(options))
     request = ConsoleRequest(instance=instance["instance_id"], name="log" if options.log else "serial", why=options.why)
     if options.log:
-        return asyncio.run(_pipe(api, instance, request, LocalStreams(input=None)))
+        return asyncio.run(_relay(api, instance, request, LocalStreams(input=None)))
     return asyncio.run(_serial(api, instance["name"], request, with_input=not options.no_input))
 
 
@@ -161,22 +162,22 @@ async def _serial(api: ApiClient, name: str, request: ConsoleRequest, *, with_in
         return finish(tunnel, node=name)
     try:
         if not with_input:
-            # Nothing ever sets this event, so the console stays open although it has no input.
+            # EOF is sent when `after_input` returns. Nothing sets this event, so the console stays open.
             closed = await attach(tunnel, LocalStreams(input=None, after_input=asyncio.Event().wait))
         elif os.isatty(0):
-            closed = await _in_terminal(tunnel, name)
+            closed = await _attach_terminal(tunnel, name)
         else:
-            closed = await _in_pipe(tunnel)
+            closed = await _attach_piped_input(tunnel)
     except _Detached:
         return 0
     finally:
         tunnel.close()
-    if not closed.reason:
+    if not closed.reason:  # only a tunnel that failed has a reason, which `finish` prints
         say(f"the console of {name} has closed: the guest has stopped, or is being restarted")
     return finish(closed, node=name)
 
 
-async def _in_terminal(tunnel: ClientTunnel, name: str) -> Closed:
+async def _attach_terminal(tunnel: ClientTunnel, name: str) -> Closed:
     def until_escape(typed: bytes) -> bytes:
         if _ESCAPE in typed:
             raise _Detached
@@ -191,7 +192,7 @@ async def _in_terminal(tunnel: ClientTunnel, name: str) -> Closed:
         return await attach(tunnel, streams)
 
 
-async def _in_pipe(tunnel: ClientTunnel) -> Closed:
+async def _attach_piped_input(tunnel: ClientTunnel) -> Closed:
     got_output = asyncio.Event()
 
     async def until_quiet() -> NoReturn:

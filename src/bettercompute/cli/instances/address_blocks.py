@@ -49,9 +49,9 @@ def block(
     requested = client.post(
         "/v1/address-blocks", drop_unset_fields({"address": address, "reason": reason, "duration_ms": duration_ms})
     )
-    found = _wait_and_print(client, requested, wait_ms=wait, json=json)
-    if found["state"] == "failed" or (wait is not None and found["state"] != "blocked"):
-        output.fail(_failure_message(found, "null-routed", waited_ms=wait or 0))
+    null_route = _wait_and_print(client, requested, wait_ms=wait, json=json)
+    if null_route["state"] == "failed" or (wait is not None and null_route["state"] != "blocked"):
+        output.fail(_failure_message(null_route, "null-routed", waited_ms=wait or 0))
 
 
 def unblock(
@@ -71,16 +71,16 @@ def unblock(
         _print(requested, json=json)
         output.note(f"the block stays, because {output.one_line(requested['blocked_by'])} has set it")
         return
-    found = _wait_and_print(client, requested, wait_ms=wait, json=json)
-    if wait is not None and found["state"] != "unblocked":
-        output.fail(_failure_message(found, "unblocked", waited_ms=wait))
+    null_route = _wait_and_print(client, requested, wait_ms=wait, json=json)
+    if wait is not None and null_route["state"] != "unblocked":
+        output.fail(_failure_message(null_route, "unblocked", waited_ms=wait))
 
 
 def blocks(api: Api = None, json: Json = False, wide: Wide = False) -> None:
     """List the blocked addresses, and whether their hosts have confirmed."""
-    found = ApiClient.from_environment(api).pages("/v1/address-blocks")
+    null_routes = ApiClient.from_environment(api).pages("/v1/address-blocks")
     if json:
-        output.print_json_lines(found)
+        output.print_json_lines(null_routes)
         return
     columns: Mapping[str, str | Column] = {
         "state": Column(name="state", state=True),
@@ -93,40 +93,48 @@ def blocks(api: Api = None, json: Json = False, wide: Wide = False) -> None:
     }
     output.print_table(
         ["address", *columns.values()],
-        ([_display_address(null_route), *(null_route[field] for field in columns)] for null_route in found),
+        ([_display_address(null_route), *(null_route[field] for field in columns)] for null_route in null_routes),
         wide=wide,
         empty="no address is blocked",
     )
 
 
-def _wait_and_print(client: ApiClient, found: dict[str, Any], *, wait_ms: int | None, json: bool) -> dict[str, Any]:
+def _wait_and_print(
+    client: ApiClient, null_route: dict[str, Any], *, wait_ms: int | None, json: bool
+) -> dict[str, Any]:
     """Wait until the host has applied the change, if `wait_ms` is given. Then print and return the block."""
-    path = path_of("address-blocks", found["prefix"].partition("/")[0])
+    path = path_of("address-blocks", null_route["prefix"].partition("/")[0])
     if wait_ms is not None:
-        found = poll_until(
+        null_route = poll_until(
             lambda: client.get(path), lambda latest: latest["state"] not in _IN_PROGRESS, until_s=deadline(wait_ms)
         )
-    _print(found, json=json)
-    return found
+    _print(null_route, json=json)
+    return null_route
 
 
-def _failure_message(found: Mapping[str, Any], wanted: str, *, waited_ms: int) -> str:
-    if found["state"] in _IN_PROGRESS:
+def _failure_message(null_route: Mapping[str, Any], wanted: str, *, waited_ms: int) -> str:
+    if null_route["state"] in _IN_PROGRESS:
         later = "the request stands, and `better-compute addresses blocks` shows how it ends"
-        return f"{_display_address(found)} is still {found['state']} after {format_duration(waited_ms)}; {later}"
-    return f"{_display_address(found)} is not {wanted}: {found['message'] or 'a later request has changed it'}"
+        return (
+            f"{_display_address(null_route)} is still {null_route['state']} after {format_duration(waited_ms)}; {later}"
+        )
+    return (
+        f"{_display_address(null_route)} is not {wanted}: {null_route['message'] or 'a later request has changed it'}"
+    )
 
 
-def _display_address(found: Mapping[str, Any]) -> str:
-    return str(found["prefix"]).removesuffix("/32")
+def _display_address(null_route: Mapping[str, Any]) -> str:
+    return str(null_route["prefix"]).removesuffix("/32")
 
 
-def _print(found: Mapping[str, Any], *, json: bool) -> None:
+def _print(null_route: Mapping[str, Any], *, json: bool) -> None:
     if json:
-        output.print_json(found)
+        output.print_json(null_route)
         return
-    where = f" on {found['node_id']}, instance {found['instance_name']}" if found["instance_name"] else ""
-    why = f"; {describe_null_route(found)}" if found["reason"] else ""
-    output.console.print(f"{_display_address(found)}: {found['state']}{where}{why}")
-    if found["message"]:
-        output.note(output.one_line(found["message"]))
+    where = (
+        f" on {null_route['node_id']}, instance {null_route['instance_name']}" if null_route["instance_name"] else ""
+    )
+    why = f"; {describe_null_route(null_route)}" if null_route["reason"] else ""
+    output.console.print(f"{_display_address(null_route)}: {null_route['state']}{where}{why}")
+    if null_route["message"]:
+        output.note(output.one_line(null_route["message"]))

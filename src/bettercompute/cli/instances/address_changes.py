@@ -54,6 +54,7 @@ def change_address(
     if not (addresses or ipv4 or ipv6 or network):
         raise typer.BadParameter("nothing to change: give --address, --ipv4, --ipv6 or --network")
     request = drop_unset_fields({"addresses": split_comma_values(addresses), "network": network})
+    # `next_versions` lists the IP versions for which the server picks the next free address.
     request |= {"next_versions": [version for version, is_asked in ((4, ipv4), (6, ipv6)) if is_asked]}
     request |= {"restart": restart, "retire": retire, "over_quota": over_quota}
     client = ApiClient.from_environment(api)
@@ -86,7 +87,8 @@ def _print_guest_instructions(instance: Mapping[str, Any], *, former: Sequence[s
 
 
 def guest_commands_for_change(address: str, *, floating_addresses: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Return `guest_commands`, and the commands that add the floating IPs again, which those flush."""
+    """Return the commands that switch a guest to `address`, and then add the floating IPs that the switch flushed."""
+    # A floating IP with NAT is translated on the host, so the guest does not configure it.
     configured = (ip_network(listed["address"]) for listed in floating_addresses if not listed.get("nat"))
     flushed = (prefix for prefix in configured if prefix.version == ip_address(address).version)
     return [*guest_commands(address), *map(floating.guest_command, flushed)]

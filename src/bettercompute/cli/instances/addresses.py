@@ -35,7 +35,7 @@ __all__ = ["app", "ports"]
 # Matches ADDRESS:PORT, and also tcpdump's ADDRESS.PORT. The address is IPv4, IPv6 in brackets, or bare IPv6 before a
 # dot. The groups are the address and the port.
 _WITH_PORT: Final = re.compile(r"([0-9]+(?:\.[0-9]+){3}|\[[^]]+\]|[0-9a-fA-F:]+:[0-9a-fA-F]*(?=\.))[:.]([0-9]{1,5})")
-_USES_SEARCHED: Final = 100
+_USES_SEARCHED_MAX: Final = 100
 
 app = typer.Typer(no_args_is_help=True, help="Floating IP addresses, null routes, and who had an address.")
 
@@ -48,7 +48,7 @@ _Nat = Annotated[
         help="One-to-one NAT on the host, so that the guest configures nothing. The address keeps this setting.",
     ),
 ]
-_EPHEMERAL_FROM: Final = 32_768
+_FIRST_EPHEMERAL_PORT: Final = 32_768
 _IN_PROGRESS: Final = ("waiting", "assigning", "releasing")
 
 
@@ -187,25 +187,27 @@ def remove(
         lines = [f"  {_summary(client.get(_address_path(address_name, owner)))}" for address_name in name]
         confirm("\n".join(["This gives up for good:", *lines]))
 
-    def find(one: str) -> Any:
+    def get_or_none(address_name: str) -> Any:
         try:
-            return client.get(_address_path(one, owner))
+            return client.get(_address_path(address_name, owner))
         except Refused as refusal:
             if refusal.reason != Reason.NOT_FOUND:
                 raise
             return None
 
-    def remove_one(one: str) -> bool:
-        client.get(_address_path(one, owner))  # refuses an unknown name
-        client.delete(_address_path(one, owner))
-        if (remaining := poll_until(lambda: find(one), lambda found: found is None, until_s=deadline(wait))) is None:
-            output.print_done("name", one, "removed", json=json)
+    def remove_one(address_name: str) -> bool:
+        """Remove an address, and return whether that counts as a success."""
+        client.get(_address_path(address_name, owner))  # refuses an unknown name
+        client.delete(_address_path(address_name, owner))
+        remaining = poll_until(lambda: get_or_none(address_name), lambda found: found is None, until_s=deadline(wait))
+        if remaining is None:
+            output.print_done("name", address_name, "removed", json=json)
             return True
         _print(remaining, json=json)
-        return wait is None
+        return wait is None  # without --wait, it is no failure that its host has yet to release the address
 
-    done, exit_code = send_each(name, remove_one)
-    if exit_code or not all(done):
+    successes, exit_code = send_each(name, remove_one)
+    if exit_code or not all(successes):
         raise typer.Exit(exit_code or output.EXIT_FAILED)
 
 
@@ -236,6 +238,7 @@ def history(
         output.print_json_lines(pages)
         return
     found = list(pages)
+    at_moment = f" at {moment[:19]}{moment[-6:]}" if moment else ""  # to the second, with its UTC offset
     output.print_table(
         ("since", "until", "owner", "instance", "port", "node", "id"),
         (
@@ -246,13 +249,14 @@ def history(
             for use in found
         ),
         wide=wide,
-        empty=f"no instance had {output.one_line(address)}{f' at {moment[:19]}{moment[-6:]}' if moment else ''}",
+        empty=f"no instance had {output.one_line(address)}{at_moment}",
     )
-    # If no instance had this port, search the address's other uses to learn whether it is a host's own address.
+    # VMs behind NAT share their host's address, so the traffic of an abuse report may have come from the host itself.
+    # If no instance had this port, the address's other uses show whether it is such an address.
     if found or port is None:
         uses = found
     else:
-        uses = list(islice(client.pages("/v1/address-history", address=address), _USES_SEARCHED))
+        uses = list(islice(client.pages("/v1/address-history", address=address), _USES_SEARCHED_MAX))
     if hosts := sorted({use["node_id"] for use in uses if use.get("is_host_address")}):
         output.note(f"This is the own address of {' and '.join(hosts)}, so the host itself may be the sender.")
 
@@ -298,9 +302,9 @@ def ports(
     else:
         used = f"{found['ports_used']:,} of {found['ports_total']:,} in use"
         output.console.print(f"{found['node_id']}: {found['address']}, ports {found['range']}, {used}")
-        if address is not None and int(found["range"].partition("-")[2]) >= _EPHEMERAL_FROM:
+        if address is not None and int(found["range"].partition("-")[2]) >= _FIRST_EPHEMERAL_PORT:
             output.note(
-                f"Linux takes ports from {_EPHEMERAL_FROM} on for the host's own connections: better stay below"
+                f"Linux takes ports from {_FIRST_EPHEMERAL_PORT} on for the host's own connections: better stay below"
             )
 
 

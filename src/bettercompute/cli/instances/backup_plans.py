@@ -24,7 +24,7 @@ app = typer.Typer(no_args_is_help=True, help="Backup schedules and retention.")
 _PERIODS = ("daily", "weekly", "monthly")
 
 
-def _duration(text: str) -> int:
+def _parse_duration_or_never(text: str) -> int:
     if text.strip().lower() in ("none", "never", "0"):
         return 0
     if text.strip().isdigit():  # a bare number would be parsed as seconds
@@ -32,7 +32,7 @@ def _duration(text: str) -> int:
     return parse_duration_ms(text)
 
 
-def _keep(period: str) -> Any:
+def _keep_option(period: str) -> Any:
     return typer.Option(min=0, metavar="N", help=f"Keep the newest backup of the last N {period} that have one.")
 
 
@@ -41,15 +41,17 @@ _Store = Annotated[str | None, typer.Option(help="The backup storage to use.")]
 _At = Annotated[str | None, typer.Option(metavar="TIME", help="02:00 in UTC, or '02:00 Europe/Berlin'.")]
 _Spread = Annotated[
     int | None,
-    typer.Option(parser=_duration, metavar="DURATION", help="Spread the backups over this long after --at."),
+    typer.Option(
+        parser=_parse_duration_or_never, metavar="DURATION", help="Spread the backups over this long after --at."
+    ),
 ]
-_Daily = Annotated[int | None, _keep("days")]
-_Weekly = Annotated[int | None, _keep("weeks")]
-_Monthly = Annotated[int | None, _keep("months")]
+_Daily = Annotated[int | None, _keep_option("days")]
+_Weekly = Annotated[int | None, _keep_option("weeks")]
+_Monthly = Annotated[int | None, _keep_option("months")]
 _Verify = Annotated[
     int | None,
     typer.Option(
-        parser=_duration,
+        parser=_parse_duration_or_never,
         metavar="DURATION",
         help="How often to test a restore of each instance's newest backup; 0: never. Initially 30d.",
     ),

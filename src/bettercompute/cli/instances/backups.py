@@ -64,9 +64,11 @@ def backup(
         raise typer.BadParameter("--name names one backup: give one instance, or leave --name out")
     client = ApiClient.from_environment(api)
     action = ("backup", "cancel") if cancel else ("backup",)
-    sent, exit_code = send_each(
-        names, lambda instance_name: (instance_name, client.post(path_of("instances", instance_name, *action), request))
-    )
+
+    def send(instance_name: str) -> tuple[str, Any]:
+        return instance_name, client.post(path_of("instances", instance_name, *action), request)
+
+    sent, exit_code = send_each(names, send)
     until_s = deadline(wait)
     for instance_name, answer in sent:
         # Show at once any remark that the API has about leaving the volumes out.
@@ -80,7 +82,8 @@ def backup(
         elif workflow["state"] == "succeeded" and workflow["message"]:
             output.note(workflow["message"])
     if sent and wait is None and not json:
-        output.note(f"`better-compute instances show {sent[0][0]}` tells how it ends")
+        first_name, _ = sent[0]
+        output.note(f"`better-compute instances show {first_name}` tells how it ends")
     if exit_code:
         raise typer.Exit(exit_code)
 
@@ -89,7 +92,7 @@ def _print_workflow(instance: str, workflow: _Workflow, *, cancel: bool, json: b
     if json:
         output.print_json(workflow)
     else:
-        state = "is being cancelled" if cancel and workflow["state"] == "running" else _state(workflow)
+        state = "is being cancelled" if cancel and workflow["state"] == "running" else _describe_state(workflow)
         output.console.print(f"{instance}: backup {workflow['image']} {state}")
 
 
@@ -101,7 +104,7 @@ def _wait(client: ApiClient, workflow: _Workflow, *, until_s: float) -> Any:
     )
 
 
-def _state(workflow: _Workflow) -> str:
+def _describe_state(workflow: _Workflow) -> str:
     words = {"running": "is being made", "succeeded": "is in the backup storage", "cancelled": "was cancelled"}
     return words.get(workflow["state"], f"has {workflow['state']}")
 
@@ -116,4 +119,4 @@ def _failure_message(instance: str, workflow: _Workflow, *, waited_ms: int) -> s
         )
     if workflow["state"] == "succeeded":  # a failure only with `--cancel`, which came too late
         return f"the backup of {instance} was finished first: `better-compute images remove {workflow['image']}`"
-    return f"the backup of {instance} {_state(workflow)}: {cause}"
+    return f"the backup of {instance} {_describe_state(workflow)}: {cause}"

@@ -56,9 +56,11 @@ def parse_booking_period(start: str | None, until: str) -> dict[str, Any]:
     begins = now if start is None else parse_future(start, after=now, option="--from")
     if begins < now - _PAST_MAX:
         raise typer.BadParameter(f"--from {start} is more than a day ago: correct it, or leave it out to start now")
-    is_now = begins <= datetime.now(UTC)
-    if is_now and is_duration(until) and (length := parse_future(until, after=now, option="--until") - now):
-        return {"duration_ms": length // timedelta(milliseconds=1)}
+    starts_now = begins <= datetime.now(UTC)  # not `now`: `--from now` has read the clock again since
+    if starts_now and is_duration(until):
+        length = parse_future(until, after=now, option="--until") - now
+        if length:
+            return {"duration_ms": length // timedelta(milliseconds=1)}
     return parse_given_times(start, until)
 
 
@@ -67,7 +69,9 @@ def parse_given_times(start: str | None, until: str | None) -> dict[str, str]:
 
     An end without a time zone uses the time zone of the start.
     """
-    after, zone, times = datetime.now(UTC).replace(microsecond=0), None, {}
+    after = datetime.now(UTC).replace(microsecond=0)  # `--until` counts from the start, or else from now
+    zone = None
+    times = {}
     if start is not None:
         after, zone = parse_future(start, after=after, option="--from"), zone_named_in(start)
         times["starts_at"] = after.isoformat()

@@ -18,8 +18,7 @@ import typer
 from bettercompute.cli import output, selector_hints
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.confirmation import Yes, confirm, should_prompt
-from bettercompute.cli.instances import booking_options as booked
-from bettercompute.cli.instances import clusters
+from bettercompute.cli.instances import booking_options, clusters
 from bettercompute.cli.instances.options import NoWait, OverQuota, Wait, drop_unset_fields, expand_names
 from bettercompute.cli.instances.usage import parse_day
 from bettercompute.cli.options import Api, Csv, Json, Selector, Wide
@@ -42,13 +41,13 @@ _SECONDS_FIELDS = ("booked_seconds", "delivered_seconds")
 @app.command()
 def create(
     gpus: Annotated[int, typer.Option(metavar="N", help="GPUs, or MIG instances, on each node.")],
-    until: Annotated[str, typer.Option(metavar="TIME", help=booked.UNTIL_HELP)],
-    start: booked.Start = None,
-    nodes: booked.Nodes = None,
-    model: booked.Model = None,
+    until: Annotated[str, typer.Option(metavar="TIME", help=booking_options.UNTIL_HELP)],
+    start: booking_options.Start = None,
+    nodes: booking_options.Nodes = None,
+    model: booking_options.Model = None,
     vcpus: Annotated[int | None, typer.Option(metavar="N", help="CPUs on each node. Default: no limit.")] = None,
-    memory: booked.Memory = None,
-    binding: booked.Binding = None,
+    memory: booking_options.Memory = None,
+    binding: booking_options.Binding = None,
     node: Annotated[list[str] | None, typer.Option(help="Only these nodes; may be repeated, or gpu-[1-4].")] = None,
     selector: Selector = None,
     owner: Annotated[str | None, typer.Option(help="The customer who owns it.")] = None,
@@ -56,7 +55,7 @@ def create(
     api: Api = None,
     json: Json = False,
     over_quota: OverQuota = False,
-    site: booked.Site = None,
+    site: booking_options.Site = None,
 ) -> None:
     """Book GPUs on one or more nodes: all of them or none.
 
@@ -72,7 +71,7 @@ def create(
       better-compute bookings create --gpus 8 --nodes 2 --site fra --until 7d
       better-compute bookings create --gpus 1 --gpu-model 1g.10gb --vcpus 4 --memory 16GiB --until 18:00
     """
-    request = booked.parse_booking_period(start, until) | drop_unset_fields(
+    request = booking_options.parse_booking_period(start, until) | drop_unset_fields(
         {
             "gpus": gpus,
             "nodes": nodes,
@@ -137,7 +136,7 @@ def list_bookings(
       better-compute bookings list --owner acme --since 2031-03-01 --until 2031-04-01
     """
     output.check_one_format(json=json, csv=csv)
-    times = booked.parse_given_times(start, until)
+    times = booking_options.parse_given_times(start, until)
     filters = drop_unset_fields({"owner": owner, "node_id": node, "state": state, "from": times.get("starts_at")})
     filters |= drop_unset_fields({"until": times.get("ends_at")})
     found = ApiClient.from_environment(api).pages("/v1/bookings", **filters, all=everything or None)
@@ -445,7 +444,7 @@ def _wait_and_print(
 def _summary(booking: _Booking) -> str:
     owner = f" for {booking['owner']}" if booking["owner"] else ""
     state, start, until = booking["state"], booking["starts_at"], _end(booking)
-    if booking["reason"] == "cancelled":
+    if booking["reason"] == "cancelled":  # it never began, so show the period that was booked
         state, start, until = "cancelled", booking["booked_from"], booking["booked_until"]
     start_zone, end_zone = (datetime.fromisoformat(moment).astimezone().tzname() for moment in (start, until))
     shown_start = local(start) if start_zone == end_zone else f"{local(start)} {start_zone}"
@@ -499,12 +498,11 @@ def _hours(seconds: int) -> str:
 
 
 def _original_period(booking: _Booking) -> str:
+    """Describe the period that was booked, if the booking's actual end differs from it."""
     until = booking.get("booked_until")
-    return (
-        ""
-        if until in {None, booking["ends_at"]}
-        else f"from {_with_zone(booking['booked_from'])} until {_with_zone(until)}"
-    )
+    if until in {None, booking["ends_at"]}:
+        return ""
+    return f"from {_with_zone(booking['booked_from'])} until {_with_zone(until)}"
 
 
 def _delivered(booking: _Booking) -> str:
@@ -512,7 +510,8 @@ def _delivered(booking: _Booking) -> str:
     return f"{delivered_s:,} of {booked_s:,} GPU-seconds" if booked_s else ""
 
 
-def _outage(outage: _Booking, allocation: _Booking) -> str:
+def _outage(outage: Mapping[str, Any], allocation: Mapping[str, Any]) -> str:
+    # An outage that was never resolved ends with its allocation.
     until = outage["until"] or (allocation["ends_at"] if allocation["state"] in {"ending", "ended"} else None)
     span = f"from {local(outage['since'])} to {_with_zone(until)}" if until else f"since {_with_zone(outage['since'])}"
     return f"{outage['device_id'] or 'all GPUs'} {span}"
@@ -524,12 +523,13 @@ def _nodes(booking: _Booking) -> str:
     return ", ".join(node_ids[:_NODES_SHOWN]) + more
 
 
-def _cause(record: _Booking) -> str:
+def _cause(record: Mapping[str, Any]) -> str:
+    """Return why a booking or an allocation is in its state."""
     return output.one_line(": ".join(filter(None, (record["reason"], record["message"]))))
 
 
 def _notes(booking: _Booking) -> list[str]:
     risks = [f"at risk: {allocation['risk']}" for allocation in booking["allocations"] if allocation["risk"]]
     # A booking has `warnings` if its nodes are split across several locations, such as network fabrics.
-    notes = [*(risks[:1] or [booking["reason"]]), "split" if booking.get("warnings") else ""]
+    notes = [risks[0] if risks else booking["reason"], "split" if booking.get("warnings") else ""]
     return [note for note in notes if note]
