@@ -1,10 +1,10 @@
 """The daemon's instances part: it reports the host's capacity, and starts the worker with the first instance.
 
 The *worker* runs the host's VMs, and reaches the hypervisor, disks and network through its `Ports`. `Hosting` measures
-the host and opens those ports. *Room* is the host's capacity, and `Fitness` checks its requirements, such as KVM. A
-*statement* is the part of a report that the node signs. With *thin disks*, disk space is overcommitted.
+the host and opens those ports. `Fitness` checks the host's requirements, such as KVM. A *statement* is the part of a
+report that the node signs, and its `room` is the host's capacity. With *thin disks*, disk space is overcommitted.
 
-An *entry* is the spec of one instance, and an *allocation* is that instance's share of this host.
+An `entry` is the spec of one instance, and an *allocation* is that instance's share of this host.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ _THIN_MEASURE_S: Final = 15.0
 _FULL_MEASURE_S: Final = 5.0
 # How long `start` waits for the first measurement.
 _FIRST_MEASURE_S: Final = 20.0
-_NO_SPACE: Final = ("disk-full", "no-disk")
+_NO_SPACE_REASONS: Final = ("disk-full", "no-disk")
 # The delay that batches changes into one report, and the minimum gap between two reports.
 _GATHER_S: Final = 0.03
 _REPORT_GAP_S: Final = 0.2
@@ -76,7 +76,7 @@ class InstancesPart:
     ) -> None:
         """`entries` returns the signed spec's `instances` section, and `refusal` why the host must not apply it."""
         self._hosting_of = hosting_of
-        self._entries = entries
+        self._section = entries
         self._refusal = refusal
         self._fetch_secret = fetch_secret
         self._report_soon = report_soon
@@ -89,18 +89,18 @@ class InstancesPart:
         self._gateway_heard_ms = gateway_heard_ms
         self._config: DaemonConfig | None = None
         self._hosting: Hosting | None = None
-        self._room: messages.HostRoom | None = None
+        self._capacity: messages.HostRoom | None = None
         """None until the capacity is measured. Until then, no instances are reported."""
         self._storage = messages.VolumeStorage()
         self._usage = DiskUsage()
         self._filled: set[str] = set()
         """The allocations whose disks had all their data before `_usage` was measured."""
         self._reported_free_bytes = 0
-        self._refused = False
+        self._is_spec_refused = False
         self._was_empty = False
         """Before its worker began, the host had no instance, neither on its disk nor in its spec."""
         self._worker: Worker | None = None
-        self._working: asyncio.Task[None] | None = None
+        self._worker_task: asyncio.Task[None] | None = None
         self._report_due = asyncio.Event()
         self._measure_due = asyncio.Event()
         self._fitness = Fitness(
@@ -131,7 +131,7 @@ class InstancesPart:
         has_same_settings = before is not None and before.instances == config.instances
         if self._worker is None or not has_same_settings:
             await self._end_worker()
-            self._hosting, self._room = self._hosting_of(config), None
+            self._hosting, self._capacity = self._hosting_of(config), None
             # Schedule a check of the requirements. With the same settings, the last results apply until then.
             self._fitness.follow(self._hosting, is_same=has_same_settings)
             self._report_due.set()
@@ -165,20 +165,20 @@ class InstancesPart:
     def spec_changed(self) -> None:
         """Pass the current specs to the worker. A host that refuses them keeps what it has, and reports nothing."""
         refused = self._refusal() is not None
-        if refused != self._refused:
-            self._refused = refused
+        if refused != self._is_spec_refused:
+            self._is_spec_refused = refused
             self._report_due.set()
-        entries = [] if refused else self._entries().instances
-        if self._worker is None and self._room is not None and not refused:
+        specs = [] if refused else self._section().instances
+        if self._worker is None and self._capacity is not None and not refused:
             # The worker is needed for a spec that requests a VM (`is_obeyed`), a null route (`blocks`) or a storage
             # pool.
-            if any(map(is_obeyed, entries)) or self._entries().blocks or self._entries().pools:
+            if any(map(is_obeyed, specs)) or self._section().blocks or self._section().pools:
                 self._begin_worker()
             else:
                 self._was_empty = True
         if self._worker is not None:
-            self._worker.take(entries)
-        if self._entries().pools:  # their statuses repeat parts of the spec
+            self._worker.take(specs)
+        if self._section().pools:  # their statuses repeat parts of the spec
             self._report_due.set()
         # Check the requirements again if the node has become a VM host, or has ceased to be one.
         self._fitness.standing_changed()
@@ -195,7 +195,7 @@ class InstancesPart:
             for status in report.instances:
                 status.ClearField("spec")
             report.volume_storage.CopyFrom(self._storage)
-            if not self._fitness.is_full and any(status.reason in _NO_SPACE for status in statuses):
+            if not self._fitness.is_full and any(status.reason in _NO_SPACE_REASONS for status in statuses):
                 self.measure_soon()
 
     def add_to_statement(self, body: messages.AttestedReportBody) -> None:
@@ -204,16 +204,16 @@ class InstancesPart:
         # The worker's first poll of the runtime can take minutes, and a host that reports no capacity gets no new VMs.
         if statuses is None and self._was_empty and self._refusal() is None:
             statuses = []
-        if self._room is not None and statuses is not None:
+        if self._capacity is not None and statuses is not None:
             body.instances.extend(statuses)
-            body.room.CopyFrom(self._room)
+            body.room.CopyFrom(self._capacity)
             self._add_usage(body)
             self._memory.add_to(body)
             body.room.lacks.extend(self._fitness.lacks)
             if (emulator := self._fitness.emulator) is not None:
                 body.room.emulator.CopyFrom(emulator)
             body.cpu_models.extend(self._fitness.cpu_models)
-            body.pools.extend(map(self._pool_status, self._entries().pools))
+            body.pools.extend(map(self._pool_status, self._section().pools))
             if self._worker is not None:
                 body.null_routes.extend(self._worker.ports.network.announced())
                 body.nat_leases.extend(self._worker.nat_leases)
@@ -234,7 +234,8 @@ class InstancesPart:
         """Return the allocations whose guests may have a process, each with whether it is starting. None: not known."""
         if self._worker is not None:
             return self._worker.guests_up()
-        return None if self._hosting is not None and self._room is None else {}
+        awaits_measurement = self._hosting is not None and self._capacity is None
+        return None if awaits_measurement else {}
 
     async def snapshot(
         self,
@@ -250,15 +251,15 @@ class InstancesPart:
         self, payload: messages.InstanceSnapshotPayload, *, secret: Secret, progress: Progress
     ) -> messages.InstanceSnapshotResult:
         """Stream all disks of an instance into backup storage."""
-        return await self._require_worker().back_up(payload, secret=_for_ports(secret), progress=progress)
+        return await self._require_worker().back_up(payload, secret=_raising_instance_failed(secret), progress=progress)
 
     async def verify(
         self, payload: messages.InstanceVerifyPayload, *, secret: Secret, progress: Progress
     ) -> messages.InstanceVerifyResult:
         """Say whether a backup can be restored. The host need not have an instance."""
-        if self._worker is None and self._room is not None and self._refusal() is None:
+        if self._worker is None and self._capacity is not None and self._refusal() is None:
             self._begin_worker()
-        return await self._require_worker().verify(payload, secret=_for_ports(secret), progress=progress)
+        return await self._require_worker().verify(payload, secret=_raising_instance_failed(secret), progress=progress)
 
     async def probe(self, allocation_id: str) -> messages.InstanceProbeResult:
         """Probe at which IP addresses a guest answers. During an import, probe the source VM."""
@@ -273,9 +274,9 @@ class InstancesPart:
         if (refusal := self._refusal()) is not None:
             raise HandlerFailed(refusal.reason, refusal.message)
         await self._measure()
-        living = (spec for spec in self._entries().instances if spec.state != messages.INSTANCE_STATE_DELETED)
+        living = (spec for spec in self._section().instances if spec.state != messages.INSTANCE_STATE_DELETED)
         verdicts = await self._fitness.check(sold_page_bytes={spec.placement.huge_page_bytes for spec in living})
-        if self._entries().pools and isinstance(self._hosting, LocalHosting) and self._hosting.is_real:
+        if self._section().pools and isinstance(self._hosting, LocalHosting) and self._hosting.is_real:
             verdicts = [*verdicts, *await self._hosting.examine_for_pools()]
         if self._worker is not None:
             self._worker.try_firewall_soon()
@@ -287,7 +288,7 @@ class InstancesPart:
         """Return an instance's signed spec, if the host applies it and the instance is not deleted."""
         if self._worker is None or self._refusal() is not None:
             return None
-        specs = (spec for spec in self._entries().instances if spec.instance_id == instance_id)
+        specs = (spec for spec in self._section().instances if spec.instance_id == instance_id)
         return next(filter(self._worker.hosts, specs), None)
 
     async def open_console(self, allocation_id: str, name: Literal["serial", "vnc"]) -> socket.socket:
@@ -322,7 +323,7 @@ class InstancesPart:
 
     def _statuses(self) -> list[messages.InstanceStatus] | None:
         """Return the statuses of the instances. None: they are not known yet, or the host refuses its spec."""
-        if self._room is None or self._refusal() is not None:
+        if self._capacity is None or self._refusal() is not None:
             return None
         return [] if self._worker is None else self._worker.statuses()
 
@@ -337,7 +338,8 @@ class InstancesPart:
             status.disk_filled = status.allocation_id in self._filled
             if status.disk_filled or status.allocation_id in self._usage.used_bytes:
                 status.disk_used_bytes = self._usage.used_bytes.get(status.allocation_id, 0)
-        if self._entries().thin_disks and _filled_among(body.instances) != self._filled:
+        # A root disk was created or deleted since the last measurement, so `_usage` is out of date.
+        if self._section().thin_disks and _filled_among(body.instances) != self._filled:
             self.measure_soon()
 
     def _pool_status(self, pool: messages.HostPool) -> messages.PoolStatus:
@@ -360,35 +362,37 @@ class InstancesPart:
             fetch_secret=self._secret,
             changed=self._report_due.set,
             lend_devices=self._lend_devices,
-            section=self._entries,
+            section=self._section,
             backed_bytes=self._memory.backed_bytes,
             is_connected=self._is_connected,
             gateway_heard_ms=self._gateway_heard_ms,
             # An unsigned spec looks empty, and must not end a null route.
             obeys=lambda: self._refusal() is None and self._is_enabled(),
         )
-        self._working = asyncio.create_task(self._worker.run(), name="instances")
+        self._worker_task = asyncio.create_task(self._worker.run(), name="instances")
 
     async def _end_worker(self) -> None:
-        if self._worker is not None and self._working is not None:
-            self._room = None  # nothing is reported, and no other worker begins
-            await cancel_all(self._working)
+        if self._worker is not None and self._worker_task is not None:
+            self._capacity = None  # nothing is reported, and no other worker begins
+            await cancel_all(self._worker_task)
             await self._worker.save_usage()
-        self._worker = self._working = None
+        self._worker = self._worker_task = None
         self._was_empty = False
 
     async def _secret(self, ref: str, allocation_id: str) -> bytes:
-        return await _for_ports(lambda ref: self._fetch_secret(ref, allocation_id))(ref)
+        fetch = _raising_instance_failed(lambda ref: self._fetch_secret(ref, allocation_id))
+        return await fetch(ref)
 
     async def _measure(self) -> None:
         if (hosting := self._hosting) is None:
             return
-        usage, filled = DiskUsage(), _filled_among(self._statuses() or ())
+        usage = DiskUsage()
+        filled = _filled_among(self._statuses() or ())
         try:
-            room, storage = await hosting.measure()
-            room.capabilities[:] = filter(capabilities.is_in_report, hosting.capabilities())
+            capacity, storage = await hosting.measure()
+            capacity.capabilities[:] = filter(capabilities.is_in_report, hosting.capabilities())
             # Tell the memory watch which host to measure, and how much RAM it has.
-            await self._memory.follow(hosting, room)
+            await self._memory.follow(hosting, capacity)
             if self._worker is not None:
                 disks = self._worker.ports.disks
                 usage, storage = await disks.usage(), await disks.storage()
@@ -402,11 +406,11 @@ class InstancesPart:
         if needs_worker and self._worker is None:
             self._was_empty = False
             self._begin_worker()
-        if room != self._room:
+        if capacity != self._capacity:
             self._report_due.set()
-        self._room, self._storage, self._usage = room, storage, usage
-        has_drifted = abs(self._free_bytes - self._reported_free_bytes) > room.disk_bytes // 100
-        if self._entries().thin_disks and (has_drifted or filled != self._filled):
+        self._capacity, self._storage, self._usage = capacity, storage, usage
+        has_drifted = abs(self._free_bytes - self._reported_free_bytes) > capacity.disk_bytes // 100
+        if self._section().thin_disks and (has_drifted or filled != self._filled):
             self._report_due.set()
         self._filled = filled
         self._fitness.measured(storage, usage)
@@ -414,10 +418,12 @@ class InstancesPart:
 
     async def _measure_regularly(self) -> None:
         while True:
-            usual_s = _THIN_MEASURE_S if self._entries().thin_disks else _MEASURE_S
+            usual_s = _THIN_MEASURE_S if self._section().thin_disks else _MEASURE_S
             await wait_for_event(self._measure_due, timeout_s=_FULL_MEASURE_S if self._fitness.is_full else usual_s)
-            if self._working is not None and self._working.done():
-                _log.error("the worker for instances has failed and starts again", exc_info=self._working.exception())
+            if self._worker_task is not None and self._worker_task.done():
+                _log.error(
+                    "the worker for instances has failed and starts again", exc_info=self._worker_task.exception()
+                )
                 await self._end_worker()
             await self._measure()
 
@@ -445,7 +451,7 @@ def _filled_among(statuses: Iterable[messages.InstanceStatus]) -> set[str]:
     }
 
 
-def _for_ports(fetch: Secret) -> Secret:
+def _raising_instance_failed(fetch: Secret) -> Secret:
     """Wrap a secret fetcher so that it raises `InstanceFailed`, as ports do."""
 
     async def secret(ref: str) -> bytes:

@@ -72,7 +72,7 @@ def cards_of(root: HostRoot, device_ids: Sequence[str]) -> tuple[Card, ...]:
 
 def nvswitches(root: HostRoot) -> list[str]:
     """Return the addresses of the host's NVSwitches. It blocks."""
-    return _of_nvidia(Findings(root), lambda sysfs, address: _class(sysfs, address) == _NVSWITCH_CLASS)
+    return _nvidia_functions(Findings(root), lambda sysfs, address: _class(sysfs, address) == _NVSWITCH_CLASS)
 
 
 def lacks_nvswitches(root: HostRoot, device_ids: Collection[str]) -> bool:
@@ -82,15 +82,18 @@ def lacks_nvswitches(root: HostRoot, device_ids: Collection[str]) -> bool:
     """
     sysfs = Findings(root)
     if nvswitches(root):
-        return not set(device_ids).issuperset(_of_nvidia(sysfs, _is_gpu))
-    ids = [
+        return not set(device_ids).issuperset(_nvidia_functions(sysfs, _is_gpu))
+    nvidia_models = [
         sysfs.number(f"{PCI}/{device_id}/device", radix=16)
         for device_id in device_ids
         if _vendor(sysfs, device_id) == NVIDIA
     ]
-    if any(pci_id in _BEHIND_HIDDEN_SWITCHES for pci_id in ids):
+    if any(model in _BEHIND_HIDDEN_SWITCHES for model in nvidia_models):
         return True
-    return bool(ids) and any(_manages_switches(sysfs, function) for function in sysfs.entries(PCI, expected=False))
+    if not nvidia_models:
+        return False
+    # An unlisted model may be behind hidden switches too. Then the host has the bridge that manages them.
+    return any(_manages_switches(sysfs, function) for function in sysfs.entries(PCI, expected=False))
 
 
 def _manages_switches(sysfs: Findings, function: str) -> bool:
@@ -119,7 +122,7 @@ def isolation_of(root: HostRoot, address: str) -> tuple[str, str]:
     return shared_group, ""
 
 
-def _of_nvidia(sysfs: Findings, is_wanted: Callable[[Findings, str], bool]) -> list[str]:
+def _nvidia_functions(sysfs: Findings, is_wanted: Callable[[Findings, str], bool]) -> list[str]:
     addresses = sysfs.entries(PCI, expected=False)
     return [address for address in addresses if _vendor(sysfs, address) == NVIDIA and is_wanted(sysfs, address)]
 
@@ -187,8 +190,8 @@ def _check_groups(sysfs: Findings, card: Card, passed: set[str]) -> None:
 
 def _check_releasable(root: HostRoot, address: str) -> None:
     """Refuse a GPU that the kernel would not give to VFIO, even if no process uses it."""
-    if fix := module_holding(root, address):
-        raise InstanceFailed("device-busy", f"the GPU {address} cannot leave its driver, because {fix}")
+    if cause_and_fix := module_holding(root, address):
+        raise InstanceFailed("device-busy", f"the GPU {address} cannot leave its driver, because {cause_and_fix}")
     if has_virtual_functions(root, address):
         raise InstanceFailed("device-busy", f"the GPU {address} has virtual functions: set its `sriov_numvfs` to 0")
 
@@ -208,6 +211,7 @@ def _check_unused(sysfs: Findings, device_ids: Sequence[str], *, with_switches: 
 
 
 def _bar_sizes(sysfs: Findings, function: str) -> Iterator[int]:
+    """Yield the sizes of the function's 64-bit memory regions (BARs), in bytes."""
     for line in sysfs.optional(f"{PCI}/{function}/resource").splitlines()[:_BARS]:
         first, last, flags = (int(number, 16) for number in line.split())
         if flags & _MEMORY_64:

@@ -73,6 +73,10 @@ class _Lease:
     """0 while the lease is active."""
 
     @property
+    def is_active(self) -> bool:
+        return not self.until_ms
+
+    @property
     def message(self) -> messages.NatLease:
         return messages.NatLease(
             allocation_id=self.allocation_id,
@@ -100,7 +104,7 @@ class PortBlocks:
     @property
     def held(self) -> dict[str, Block]:
         """The block of each allocation."""
-        return {lease.allocation_id: lease.block for lease in self._leases if not lease.until_ms}
+        return {lease.allocation_id: lease.block for lease in self._leases if lease.is_active}
 
     def follow(
         self, senders: Mapping[str, Sender], *, own_addresses: Sequence[str], published: Collection[int], now_ms: int
@@ -116,8 +120,9 @@ class PortBlocks:
         """Return the active leases, and the latest ended ones, which the control plane may have missed."""
         leases = self._leases
         oldest_ms = max((lease.until_ms for lease in leases), default=0) - _REPORTED_FOR_MS
-        ended = [lease for lease in leases if lease.until_ms > max(oldest_ms, 0)][-MAX_ENDED_NAT_LEASES:]
-        return [lease.message for lease in (*ended, *(lease for lease in leases if not lease.until_ms))]
+        recently_ended = [lease for lease in leases if lease.until_ms > max(oldest_ms, 0)]
+        active = [lease for lease in leases if lease.is_active]
+        return [lease.message for lease in (*recently_ended[-MAX_ENDED_NAT_LEASES:], *active)]
 
     def shortage(self) -> str:
         """Return a sentence with the fix if guests share blocks, or else an empty text."""
@@ -133,8 +138,8 @@ class PortBlocks:
         self, senders: Mapping[str, Sender], own_addresses: Sequence[str], published: Collection[int], *, now_ms: int
     ) -> tuple[_Lease, ...]:
         """Return the ended leases, then the active ones. A lease that changes is ended, and a new one begins."""
-        ended = [lease for lease in self._leases if lease.until_ms]
-        before = {lease.allocation_id: lease for lease in self._leases if not lease.until_ms}
+        ended = [lease for lease in self._leases if not lease.is_active]
+        before = {lease.allocation_id: lease for lease in self._leases if lease.is_active}
         usable = _usable(self._blocks(own_addresses), published) if senders else []
         # Never-used blocks come first, and then the others in the order in which they were freed.
         freed = {lease.block: place for place, lease in enumerate([*ended, *before.values()])}
@@ -154,7 +159,7 @@ class PortBlocks:
             # A host without its uplink sends nothing, and is likely to get the same addresses back.
             if old and not own_addresses:
                 new = replace(new, host_addresses=old.host_addresses)
-            if old and replace(old, since_ms=0) == new:
+            if old and replace(old, since_ms=0) == new:  # equal in all but the start time
                 active.append(old)
                 unchanged_ids.add(allocation_id)
             else:
@@ -175,7 +180,8 @@ class PortBlocks:
         return sorted(blocks, key=lambda block: block.first)
 
     def _store(self) -> None:
-        leases, new = self._leases, self._path.with_suffix(".new")
+        leases = self._leases
+        new = self._path.with_suffix(".new")
         try:
             if not self._path.parent.exists():
                 make_folder(self._path.parent)
@@ -213,14 +219,15 @@ def _assign(senders: Mapping[str, Sender], held: Mapping[str, Block], usable: Se
     previous = {
         allocation_id: block for allocation_id, block in held.items() if allocation_id in senders and block in owners
     }
+    # Guests keep their blocks. Of several that have shared a block, only the first keeps it for now.
     for allocation_id, block in previous.items():
         if not owners[block]:
             give(allocation_id, block)
     free = [block for block in reversed(usable) if not owners[block]]
     # Each remaining guest gets a free block. If none is left, it shares its previous block, or else the least crowded.
-    for allocation_id in [
-        allocation_id for allocation_id in dict.fromkeys([*previous, *senders]) if allocation_id not in assigned
-    ]:
+    for allocation_id in dict.fromkeys([*previous, *senders]):
+        if allocation_id in assigned:
+            continue
         if free:
             give(allocation_id, free.pop())
         elif allocation_id in previous:

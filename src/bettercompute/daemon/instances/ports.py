@@ -61,8 +61,10 @@ class Copy:
 
     file: BinaryIO
     size_bytes: int
+    """The size of the file."""
     format: str
     disk_bytes: int
+    """The size of the disk, as the guest sees it."""
     in_place: bool = False
     """There was no space for a copy, so the file is the stopped guest's own disk, which must not change."""
 
@@ -344,7 +346,7 @@ class Records(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ports:
-    """The interfaces through which the worker uses its host."""
+    """The interfaces through which the worker uses its host. An optional one is None if the host lacks the feature."""
 
     runtime: Runtime
     disks: Disks
@@ -358,6 +360,7 @@ class Ports:
     chains: Chains | None = None
     snapshots: DiskSnapshots | None = None
     moving: Moving | None = None
+    """For live migrations."""
     segments: Segments | None = None
     imports: Imports | None = None
     cd_drives: CdDrives | None = None

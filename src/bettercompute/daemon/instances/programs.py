@@ -40,15 +40,15 @@ class ProgramFailed(InstanceFailed):
     @property
     def is_disk_full(self) -> bool:
         """Whether the program found no space to write."""
-        return self._names(errno.ENOSPC, errno.EDQUOT)
+        return self._mentions_errno(errno.ENOSPC, errno.EDQUOT)
 
     @property
     def is_hosts_fault(self) -> bool:
         """Whether the host caused the failure, for example by a lack of memory. Then the input may well be valid."""
         was_stopped = self.status is None or self.status < 0
-        return was_stopped or self.is_disk_full or self._names(*_HOST_ERRORS)
+        return was_stopped or self.is_disk_full or self._mentions_errno(*_HOST_ERRORS)
 
-    def _names(self, *numbers: int) -> bool:
+    def _mentions_errno(self, *numbers: int) -> bool:
         """Return whether the error output contains the text of one of these errno values."""
         # Go's programs write these texts in lower case.
         return any(os.strerror(number).lower() in self.problem.lower() for number in numbers)

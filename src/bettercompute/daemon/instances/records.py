@@ -49,7 +49,7 @@ _T = TypeVar("_T")
 
 
 class FileRecords:
-    """Keeps records below a folder, which it makes with the first write."""
+    """Implements `ports.Records` with files below a folder, which it makes with the first write."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -86,7 +86,8 @@ class FileRecords:
 
     async def keep_secrets(self, allocation_id: str, values: Mapping[str, bytes]) -> None:
         """Keep these values by their references, and no others."""
-        folder, by_name = self._folder / allocation_id, {_secret_name(ref): value for ref, value in values.items()}
+        folder = self._folder / allocation_id
+        by_name = {_secret_name(ref): value for ref, value in values.items()}
 
         def keep() -> None:
             present = {name for name in self._files.names(folder) if name.startswith(_SECRET_PREFIX)}
@@ -135,8 +136,9 @@ class FileRecords:
         if (data := self._files.read(path)) is None:
             return record.deleted
         with contextlib.suppress(*_DAMAGED):
-            return record.phase is not Phase.UP or dataclasses.replace(_decode(data), meter=record.meter) != record
-        return True
+            only_usage = record.phase is Phase.UP and dataclasses.replace(_decode(data), meter=record.meter) == record
+            return not only_usage
+        return True  # the stored record is damaged
 
     def _ballast(self) -> Ballast:
         return Ballast(self._folder / "ballast", min(_BALLAST_BYTES, shutil.disk_usage(self._folder).total // 100))

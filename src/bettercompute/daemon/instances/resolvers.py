@@ -37,6 +37,7 @@ def nameservers_in(path: Path) -> list[IPv4Address | IPv6Address]:
         return []
     found = []
     for words in map(str.split, lines):
+        # An address with a zone, such as fe80::1%eth0, is valid only on the host's own link.
         if words[:1] == ["nameserver"] and len(words) > 1 and "%" not in words[1]:
             with contextlib.suppress(ValueError):
                 found.append(ip_address(words[1]))

@@ -60,9 +60,8 @@ _RUNNING: Final = messages.INSTANCE_STATE_RUNNING
 _DELETED: Final = messages.INSTANCE_STATE_DELETED
 # A guest that is still booting misses the power button.
 _PRESS_AGAIN_MS: Final = 10_000
-# The bounds of the delay before a failed step is retried.
-_PAUSE_MS_MIN: Final = 1_000
-_PAUSE_MS_MAX: Final = 300_000
+_RETRY_DELAY_MS_MIN: Final = 1_000
+_RETRY_DELAY_MS_MAX: Final = 300_000
 # Retry far less often after these failures: a bad image stays bad and is downloaded in full each time, and each
 # attempt at a late snapshot freezes or pauses its guest.
 _BAD_IMAGE_FACTOR: Final = 60
@@ -238,13 +237,16 @@ class Situation:
     looked: bool = False
     """Whether `guest` is up to date: it is from a poll that began after the last change to the guest."""
     guest: GuestState | None = None
-    # The next five say what is done: the old guest is removed (CLEAR), the disks are ready (PREPARE), the network is
-    # attached, the stopped instance's disks are checked (REST), and the allocation is discarded (DISCARD).
     cleared: bool = False
+    """CLEAR has removed the old guest."""
     prepared: bool = False
+    """PREPARE has made the disks."""
     attached: bool = False
+    """The guest's network is attached."""
     rested: bool = False
+    """REST has checked the stopped instance's disks."""
     gone: bool = False
+    """DISCARD has removed the allocation."""
     first_press_ms: int | None = None
     """When the power button was first pressed for this shutdown, on the monotonic clock. None: not yet."""
     last_press_ms: int = 0
@@ -322,6 +324,7 @@ def needs_line(situation: Situation) -> bool:
         return True
     if record.move.move.incoming or situation.peer_stage in handover.FINAL:
         return False
+    # The new host may not know this host's decision yet. KEPT is sent only while the spec still names the migration.
     return record.move.stage == handover.RELEASED or record.entry.move.move_id == record.move.move.move_id
 
 
@@ -452,10 +455,10 @@ def overtakes(entry: messages.InstanceSpec, record: Record) -> bool:
     before = record.entry
     if entry.state == _DELETED or (entry.state != before.state and not record.made):
         return True
-    return _sources(entry) != _sources(before)
+    return _disk_sources(entry) != _disk_sources(before)
 
 
-def _sources(spec: messages.InstanceSpec) -> tuple[object, ...]:
+def _disk_sources(spec: messages.InstanceSpec) -> tuple[object, ...]:
     """Return the parts of a spec that decide what its disks are made from. The result is only compared."""
     images = [volume.image for volume in spec.volumes if volume.HasField("image")]
     disk_ids = (
@@ -508,6 +511,7 @@ def next_step(situation: Situation, *, now_ms: int) -> tuple[Step | None, int]:
 
 
 def _step_of(situation: Situation) -> Step | None:
+    """Return the most urgent step, without regard to its delay."""
     record = situation.record
     if record is None:
         return Step.ADMIT
@@ -515,12 +519,13 @@ def _step_of(situation: Situation) -> Step | None:
         return _step_of_deleted(situation, record)
     if situation.entry.changed_at_ms > record.entry.changed_at_ms:
         return Step.ACCEPT
-    if (situation.fenced or situation.refused) and _has_guest(situation, record):
+    is_locked_out_of_pool = situation.fenced or situation.refused
+    if is_locked_out_of_pool and _has_guest(situation, record):
         return Step.CLEAR
     if record.import_open:
         return _step_of_importing(situation, record)
     if record.move.stage != handover.NONE and not record.move.settled:
-        return _step_of_moving(situation, record)
+        return _step_of_migrating(situation, record)
     if not situation.looked:
         return None
     return (
@@ -561,7 +566,7 @@ def _step_of_importing(situation: Situation, record: Record) -> Step | None:
     return None if situation.rested and record.done_ms == record.entry.changed_at_ms else Step.MAKE_EMPTY
 
 
-def _step_of_moving(situation: Situation, record: Record) -> Step | None:
+def _step_of_migrating(situation: Situation, record: Record) -> Step | None:
     stage = record.move.stage
     if stage == handover.RECEIVING and situation.may_receive:
         return Step.RECEIVE
@@ -617,7 +622,8 @@ def _step_of_down(situation: Situation, record: Record) -> Step | None:
         return None if situation.rested else Step.REST
     if is_being_copied:
         # Only a spec that leaves the guest stopped and its disks unchanged can be carried out during the copy.
-        are_disks_unchanged = situation.disks_fit is not None and _disks(situation.disks_fit) == _disks(record.entry)
+        matched = situation.disks_fit
+        are_disks_unchanged = matched is not None and _disk_settings(matched) == _disk_settings(record.entry)
         return Step.REST if record.rests and are_disks_unchanged else None
     if not record.rests:
         return Step.START if situation.prepared and not situation.fenced else Step.PREPARE
@@ -627,7 +633,7 @@ def _step_of_down(situation: Situation, record: Record) -> Step | None:
     return Step.PREPARE if needs_disks and not (situation.prepared or record.shares_disks) else Step.REST
 
 
-def _disks(spec: messages.InstanceSpec) -> tuple[object, ...]:
+def _disk_settings(spec: messages.InstanceSpec) -> tuple[object, ...]:
     """Return the parts of a spec whose change requires work on its disks. The result is only compared."""
     volumes = [(volume.volume_id, volume.size_bytes, volume.deleted) for volume in spec.volumes]
     snapshots = [(snapshot.taken_at_ms, snapshot.deleted) for snapshot in spec.snapshots]
@@ -648,12 +654,12 @@ def should_still_report_crash(earlier: messages.InstanceSpec, entry: messages.In
 def failure_after(earlier: Failure | None, step: Step, *, reason: str, message: str, now_ms: int) -> Failure:
     """Return a failure whose retry delay is twice that of the earlier one: from 1 s to 5 minutes."""
     # A download may take longer than `_HEALTHY_MS` to fail, and that time must not reset the delay.
-    downloads = step in {Step.PREPARE, Step.PRESS, Step.CHANGE_MEDIA}
+    downloads = step in {Step.PREPARE, Step.PRESS, Step.CHANGE_MEDIA}  # PRESS first fetches what the next start needs
     if earlier is not None and ((downloads and earlier.step is step) or now_ms - earlier.retry_at_ms <= _HEALTHY_MS):
         count = earlier.count + 1
     else:
         count = 1
-    delay_ms = min(_PAUSE_MS_MIN << min(count - 1, 16), _PAUSE_MS_MAX)
+    delay_ms = min(_RETRY_DELAY_MS_MIN << min(count - 1, 16), _RETRY_DELAY_MS_MAX)
     if reason.startswith("image-") or reason in (ISO_HASH, SNAPSHOT_LATE):
         delay_ms *= _BAD_IMAGE_FACTOR
     return Failure(step=step, reason=reason, message=message, count=count, retry_at_ms=now_ms + delay_ms)
@@ -780,7 +786,8 @@ def _state_without_guest(
 
 
 def _remark_on_media(situation: Situation) -> tuple[str, str] | None:
-    if situation.failure is not None:
+    """Return the reason and the message while a running guest's CD drives may differ from its spec."""
+    if situation.failure is not None:  # it is of CHANGE_MEDIA, because `_state_of` has dealt with all others
         return situation.failure.reason, situation.failure.message
     if situation.media is None:  # bcd may have been killed in the middle of a change
         return (ISO_PENDING, "the host is checking the CD drives") if situation.entry.cd_drives else None

@@ -42,8 +42,8 @@ __all__ = [
 
 SHUTDOWN_S: Final = 60
 SHUTDOWN_S_MAX: Final = 1_800
-# The default and the maximum CPU weight of a cgroup.
-_WEIGHT, _WEIGHT_MAX = 100, 10_000
+# A cgroup's CPU weight is 100 by default, and at most 10,000.
+_WEIGHT_PER_VCPU, _WEIGHT_MAX = 100, 10_000
 
 
 class InstanceFailed(Exception):
@@ -191,6 +191,7 @@ class Guest:
     needs: messages.GuestNeeds | None = None
     """What it needs of the host to which it migrates live."""
     faults: AgentFaults = field(default_factory=AgentFaults)
+    """What its guest agent has failed to do: to freeze or thaw file systems, or to set the clock."""
 
 
 class Runtime(Protocol):
@@ -254,7 +255,7 @@ class AgentRuntime(Protocol):
 
 def cpu_weight(vcpus: int) -> int:
     """Return a guest's cgroup CPU weight, which is proportional to its vCPUs."""
-    return min(vcpus * _WEIGHT, _WEIGHT_MAX)
+    return min(vcpus * _WEIGHT_PER_VCPU, _WEIGHT_MAX)
 
 
 def has_secure_boot(entry: messages.InstanceSpec) -> bool:

@@ -46,6 +46,7 @@ class Surroundings:
     cpu_model: Callable[[], str] = str
     """Returns the CPU model that a guest gets when it boots. Empty, as by default: the host's own."""
     pool_named: Callable[[str], messages.HostPool | None] = lambda _: None
+    """Returns what the host's spec says of a storage pool."""
     has_open: Callable[[str, str], bool] = lambda _allocation_id, _disk_id: False
     """Returns whether the guest of any other allocation may have this pooled disk open."""
     memory: MemoryAdmission = field(default_factory=MemoryAdmission)

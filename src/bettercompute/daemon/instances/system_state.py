@@ -27,14 +27,14 @@ async def is_shutting_down(root: HostRoot) -> bool:
     """Return whether a shutdown or reboot is scheduled or has begun. The checks are in the order of its stages."""
     return (
         await asyncio.to_thread(_is_scheduled, root)
-        or await _ask(root, *_PREPARING) == "b true"
-        or await _ask(root, *_STATE) == "stopping"
+        or await _query_systemd(root, *_PREPARING) == "b true"
+        or await _query_systemd(root, *_STATE) == "stopping"
     )
 
 
 async def is_booting(root: HostRoot) -> bool:
     """Return whether services are still to start, such as Docker with its firewall."""
-    return await _ask(root, *_STATE) in ("initializing", "starting")
+    return await _query_systemd(root, *_STATE) in ("initializing", "starting")
 
 
 async def find_unfinished_reboot(root: HostRoot) -> messages.HostCheck | None:
@@ -55,7 +55,8 @@ def _is_scheduled(root: HostRoot) -> bool:
         return False
 
 
-async def _ask(root: HostRoot, *argv: str) -> str:
+async def _query_systemd(root: HostRoot, *argv: str) -> str:
+    """Return a query's output. Empty: the host does not run systemd, or the query has failed."""
     if not await asyncio.to_thread(root.exists, "run/systemd/system"):
         return ""
     try:

@@ -66,12 +66,13 @@ class Trial:
         Huge pages of the sizes in `sold_page_bytes` are not tested, because instances need them.
         """
         known_lacks = [verdict.lack for verdict in examined if verdict.reason]
-        sizes = sorted({pages.size_bytes for pages in (await asyncio.to_thread(host_room, self._root)).huge_pages})
+        capacity = await asyncio.to_thread(host_room, self._root)
+        huge_page_sizes = sorted({pages.size_bytes for pages in capacity.huge_pages})
         verdicts = []
         if await system_state.is_booting(self._root):
             verdicts.append(Verdict(name="boot", reason=lacks.BOOTING, message=system_state.BOOT_MESSAGE))
         for runtime in self._runtimes:
-            for page_bytes in (0, *sizes):  # 0: without huge pages
+            for page_bytes in (0, *huge_page_sizes):  # 0: without huge pages
                 name = f"guest in pages of {format_size(page_bytes)}" if page_bytes else "guest"
                 skip = self._why_skip(runtime, page_bytes, known_lacks=known_lacks, sold_page_bytes=sold_page_bytes)
                 if skip is None:
@@ -102,7 +103,7 @@ class Trial:
             return "driver", "the guests of a driver are not tried"
         if missing is not None:
             return missing.reason, f"fix {missing.reason} first"
-        if page_bytes and (page_bytes in sold_page_bytes or not self._has_free(page_bytes)):
+        if page_bytes and (page_bytes in sold_page_bytes or not self._has_free_pages(page_bytes)):
             return "in-use", "these pages are sold, or too few are free"
         return None
 
@@ -112,9 +113,9 @@ class Trial:
         )
         spec.placement.huge_page_bytes = page_bytes
         try:
-            await self.remove_guest()
+            await self.remove_guest()  # a killed bcd may have left one
             try:
-                await self._boot(self._runtime([runtime]), Plan(entry=spec, disks=(await self._disk(),), tap=None))
+                await self._boot(self._runtime([runtime]), Plan(entry=spec, disks=(await self._make_disk(),), tap=None))
             finally:
                 await self.remove_guest()
         except InstanceFailed as failure:
@@ -135,7 +136,7 @@ class Trial:
             return Verdict(name="forwarding", message="packets pass in both directions")
         return Verdict(name="forwarding", reason=reason, message=message, closes=lacks.INSTANCES)
 
-    async def _disk(self) -> Disk:
+    async def _make_disk(self) -> Disk:
         raw, disk = self._folder / "sector", self._folder / "root.qcow2"
         with file_errors():
             await asyncio.to_thread(_write_sector, raw)
@@ -159,7 +160,7 @@ class Trial:
     def _runtime(self, names: Sequence[str]) -> Runtime:
         return built_in_runtime(names, self._settings, lambda: self._root)
 
-    def _has_free(self, page_bytes: int) -> bool:
+    def _has_free_pages(self, page_bytes: int) -> bool:
         free = Findings(self._root).number(f"sys/kernel/mm/hugepages/hugepages-{page_bytes >> 10}kB/free_hugepages")
         return (free or 0) * page_bytes >= _MEMORY_BYTES
 

@@ -46,7 +46,7 @@ class Tracking:
 
     def __init__(self) -> None:
         self.is_required = False
-        """Another firewall of the host drops untracked packets."""
+        """Every address must be tracked: `HostNetwork` has found another firewall that drops untracked packets."""
         self.is_sweep_due = True
         self._were_rules_missing = False
         # The next three pair each prefix with its tap, so that a floating address carries no state to its next
@@ -59,7 +59,7 @@ class Tracking:
         self._outlets: Mapping[str, SnatMapping] = {}
 
     def plan(self, cards: Collection[Card], routing: Routing, around: Surroundings) -> Surroundings:
-        """Return `around` with the addresses that are untracked, and those that were until lately."""
+        """Return `around` with the untracked and the lately untracked addresses, and note whether a sweep is due."""
         untracked = set() if self.is_required else _untracked_prefixes(cards, routing)
         tracked = {(nic.tap, prefix) for nic in cards for prefix in nic.all_prefixes} - untracked
         # The conntrack entries of newly untracked addresses would go stale, and make their connections invalid when
@@ -70,10 +70,13 @@ class Tracking:
         # A guest with a null-routed address (`carries_block`) loses NAT, so its connections must be deleted.
         null_routed = {nic.tap for nic in cards if nic.nat and nic.carries_block}
         self.is_sweep_due |= bool(null_routed - self._null_routed_taps)
-        self._translations, self._null_routed_taps, self._outlets = translations, null_routed, around.outlets
+        self._translations = translations
+        self._null_routed_taps = null_routed
+        self._outlets = around.outlets
         self._picked_up_until = self._pick_up_deadlines(tracked, routing)
         self._untracked, self._tracked = untracked, tracked
-        return replace(around, untracked=_sorted(untracked), lately_untracked=_sorted(self._picked_up_until))
+        lately_untracked = _sorted_prefixes(self._picked_up_until)
+        return replace(around, untracked=_sorted_prefixes(untracked), lately_untracked=lately_untracked)
 
     def _pick_up_deadlines(self, tracked: set[tuple[str, Prefix]], routing: Routing) -> dict[tuple[str, Prefix], float]:
         """Return until when each running guest's lately untracked prefixes have their open connections picked up."""
@@ -108,7 +111,7 @@ def may_be_untracked(card: Card) -> bool:
 def _untracked_prefixes(nics: Collection[Card], routing: Routing) -> set[tuple[str, Prefix]]:
     # A guest that cannot start because its address is in use must not turn tracking off for the address's holder.
     nic_counts = Counter(prefix for nic in nics for prefix in nic.all_prefixes)
-    host_addresses = _addresses_of(routing)
+    host_addresses = _host_addresses_in(routing)
     return {
         (nic.tap, prefix)
         for nic in filter(may_be_untracked, nics)
@@ -121,14 +124,15 @@ def _untracked_prefixes(nics: Collection[Card], routing: Routing) -> set[tuple[s
 
 
 def _translations(nics: Iterable[Card]) -> dict[Address, Address]:
+    """Map each floating address with one-to-one NAT to its guest's own, unless it is still routed to another host."""
     return {public: own for nic in nics if not nic.is_elsewhere for public, own in nic.translation.items()}
 
 
-def _addresses_of(routing: Routing) -> set[Address]:
+def _host_addresses_in(routing: Routing) -> set[Address]:
     return {own.ip for interface in routing.interfaces.values() for own in interface.addresses}
 
 
-def _sorted(tap_prefixes: Iterable[tuple[str, Prefix]]) -> list[Prefix]:
+def _sorted_prefixes(tap_prefixes: Iterable[tuple[str, Prefix]]) -> list[Prefix]:
     return sorted((prefix for _, prefix in tap_prefixes), key=str)
 
 
@@ -145,7 +149,7 @@ class _Judge:
     ) -> None:
         self._outlets = outlets
         self._untracked = untracked
-        self._host_addresses = _addresses_of(routing)
+        self._host_addresses = _host_addresses_in(routing)
         self._published = {
             (port.protocol, FlowEndpoint(port.address, port.port)): nic for nic in cards for port in nic.ports
         }
@@ -170,19 +174,21 @@ class _Judge:
         """Return whether a connection has the wrong NAT, or is not tracked any more."""
         source, target = self._prefix_of(flow.source.address), self._prefix_of(flow.translated_target.address)
         is_dnat = flow.translated_target != flow.target
-        if (not is_dnat and (flow.protocol, flow.target) in self._published) or self._is_mistranslated(flow):
+        misses_published_port = not is_dnat and (flow.protocol, flow.target) in self._published
+        if misses_published_port or self._is_mistranslated(flow):
             return True
         if flow.source.address in self._host_addresses or flow.translated_target.address in self._host_addresses:
             return False
-        guests = [prefix for prefix in (source, target) if prefix]
-        if guests and all(prefix in self._untracked for prefix in guests):
+        guest_prefixes = [prefix for prefix in (source, target) if prefix]
+        if guest_prefixes and all(prefix in self._untracked for prefix in guest_prefixes):
             return True
         # The remaining checks are only for connections that a guest opened from behind NAT.
         sender = self._guest_behind_nat(source)
         if sender is None:
             return False
         if flow.translated_source.address != flow.source.address:
-            return flow.translated_source.address != sender.translated and self._has_lost_its_port(flow, sender)
+            uses_shared_address = flow.translated_source.address != sender.translated
+            return uses_shared_address and self._has_lost_its_port(flow, sender)
         # The source was not translated, which is right only towards a guest. That guest must be a neighbour, unless the
         # rules have admitted the connection: those of earlier releases admitted strangers without NAT.
         return target is None or not (flow.is_admitted or are_neighbours(sender, self._guests[target]))
@@ -208,7 +214,7 @@ class _Judge:
         )
 
     def _is_allowed(self, flow: Flow) -> bool:
-        """Return whether the rules allow a connection, ignoring those that drop even established connections."""
+        """Return whether the rules allow a connection. Rules that also drop established ones need no check here."""
         address, port = flow.translated_target
         if flow.source.address in self._host_addresses or address in self._host_addresses:
             return True
@@ -250,6 +256,7 @@ class _Judge:
         return None if prefix in guest.public_prefixes else guest
 
     def _prefix_of(self, address: Address) -> Prefix | None:
+        """Return the running guest's prefix that contains an address. None: the address is no such guest's."""
         for version, length in self._versions_and_lengths:
             if version == address.version and (prefix := self._prefix_by_first_bits.get(_first_bits(address, length))):
                 return prefix

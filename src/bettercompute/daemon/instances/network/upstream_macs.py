@@ -34,7 +34,7 @@ _NO_RULES: Final = Ruleset(script=f"table {_TABLE}\ndelete table {_TABLE}\n", ma
 # Stands for the table that an earlier daemon has left. It equals no real ruleset, so that table gets replaced.
 _UNKNOWN_RULES: Final = Ruleset(script="", mark="")
 # No rule reads this set. It tells the next daemon which entries of the uplinks' filters are ours.
-_RECORD: Final = "bindings"
+_BINDINGS_SET: Final = "bindings"
 
 _Bindings = Mapping[tuple[Address, str], str]
 """The MAC address by IP address and uplink."""
@@ -55,8 +55,8 @@ class UpstreamMacs:
     async def follow(self, running: Collection[Card], routing: Routing) -> set[tuple[Address, str]]:
         """Bind the addresses of these NICs. Return the addresses whose MAC address has changed, with their uplinks."""
         if self._bindings is None:
-            listing = await _listing()
-            self._bindings = _recorded(listing)
+            listing = await _list_table()
+            self._bindings = _bindings_in(listing)
             self._ruleset = _UNKNOWN_RULES if listing else _NO_RULES
         before = self._bindings
         if self._ruleset == _NO_RULES and not any(nic.upstream_macs for nic in running):
@@ -71,7 +71,8 @@ class UpstreamMacs:
         self._bindings, self._ruleset = wanted, ruleset
         self.indexes = {name: routing.interfaces[name].index for name in rules}
         await self.load()
-        return {key for key, _ in before.items() ^ wanted.items()}
+        changed_bindings = before.items() ^ wanted.items()
+        return {address_and_uplink for address_and_uplink, _ in changed_bindings}
 
     async def load(self) -> None:
         """Restore the rules and the uplinks' filter entries if others have removed them."""
@@ -79,7 +80,7 @@ class UpstreamMacs:
         if not self.indexes:
             return
         # Both chains of each uplink have the mark.
-        if (await _listing()).count(self._ruleset.mark) != 2 * len(self.indexes):
+        if (await _list_table()).count(self._ruleset.mark) != 2 * len(self.indexes):
             await run_program("nft", "-f", "-", stdin=self._ruleset.script.encode())
         try:
             await _change_filters("replace", _filters(self._bindings or {}))
@@ -93,12 +94,12 @@ class UpstreamMacs:
 def _bindings_of(running: Collection[Card], routing: Routing, *, before: _Bindings) -> _Bindings:
     """Return what is to be bound. An address stays bound for as long as the host could still send from it."""
     nics = {address: nic for nic in running for address in nic.public_addresses}
-    answered = {address for address, _ in routing.proxies}  # by proxy ARP
+    proxy_arp_addresses = {address for address, _ in routing.proxies}
     candidates = {}
     for (address, uplink), mac_address in before.items():
         if address in nics:
             candidates[address, uplink] = nics[address].upstream_mac(address)
-        elif address in answered or ip_network(address) in routing.routes:
+        elif address in proxy_arp_addresses or ip_network(address) in routing.routes:
             # No running guest has the address, but the host still answers for it or routes it.
             candidates[address, uplink] = mac_address
     for address, nic in nics.items():
@@ -122,7 +123,8 @@ def _bindings_of(running: Collection[Card], routing: Routing, *, before: _Bindin
 def _rules_by_uplink(bindings: _Bindings, running: Collection[Card], routing: Routing) -> dict[str, list[str]]:
     """Return the sets and chains of each uplink that needs any."""
     rules = {}
-    for name in sorted({*routing.uplinks[4], *(name for _, name in bindings)}):
+    ipv4_uplinks = routing.uplinks[4]
+    for name in sorted({*ipv4_uplinks, *(name for _, name in bindings)}):
         bound = {address: mac_address for (address, uplink), mac_address in bindings.items() if uplink == name}
         foreign = {
             address: mac_address
@@ -167,13 +169,13 @@ def _ruleset(bindings: _Bindings, rules: Mapping[str, list[str]]) -> Ruleset:
     if not rules:
         return _NO_RULES
     rows = sorted(f'{address} . "{name}" . {mac_address}' for (address, name), mac_address in bindings.items())
-    record = named_set(_RECORD, "ipv4_addr . ifname . ether_addr", rows)
+    record = named_set(_BINDINGS_SET, "ipv4_addr . ifname . ether_addr", rows)
     return embed_script_hash(
         _NO_RULES.script + "\n".join([f"table {_TABLE} {{", *record, *itertools.chain(*rules.values()), "}", ""])
     )
 
 
-async def _listing() -> str:
+async def _list_table() -> str:
     """Return the table as JSON, or an empty text if there is none."""
     try:
         return await run_program("nft", "--json", f"list table {_TABLE}")
@@ -183,9 +185,12 @@ async def _listing() -> str:
         return ""
 
 
-def _recorded(listing: str) -> _Bindings:
+def _bindings_in(listing: str) -> _Bindings:
+    """Return the bindings that an earlier daemon has recorded in the table, given the result of `_list_table`."""
     sets = (item["set"] for item in json.loads(listing)["nftables"] if "set" in item) if listing else ()
-    rows = (element["concat"] for nft_set in sets if nft_set["name"] == _RECORD for element in nft_set.get("elem", ()))
+    rows = (
+        element["concat"] for nft_set in sets if nft_set["name"] == _BINDINGS_SET for element in nft_set.get("elem", ())
+    )
     return {(ip_address(address), name): mac_address for address, name, mac_address in rows}
 
 

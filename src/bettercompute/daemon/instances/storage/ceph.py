@@ -29,6 +29,7 @@ OBJECT_BYTES_MAX: Final = 16 << 20
 
 # /run is in memory, so the key files below it never reach a disk.
 _PRIVATE: Final = Path("/run/bcd-instances")
+# The time limits for a test of whether the cluster answers, and for any other short call.
 _REACH_S: Final = 8
 _CALL_S: Final = 30
 _RUNS_MAX: Final = 3
@@ -63,7 +64,8 @@ class Access:
     @property
     def qemu_options(self) -> dict[str, str]:
         """The options for QEMU's RBD block driver."""
-        image, conf = self.image, str(self.folder / "conf")
+        image = self.image
+        conf = str(self.folder / "conf")
         return {"driver": "rbd", "pool": image.ceph_pool, "image": image.name, "user": image.user, "conf": conf}
 
     @property
@@ -90,7 +92,7 @@ class Ceph:
             yield Access(image=image, folder=folder)
 
     async def reach(self, image: PoolImage) -> PoolReachability:
-        """Test the pool with a `stat` of the image's header.
+        """Test the pool with a `stat` of the image's header. "No such object" counts as an answer too.
 
         Opening the image would register an RBD watcher, which would be mistaken for a running guest.
         """

@@ -27,7 +27,9 @@ async def explain(error: str, image: PoolImage, *, address: str) -> str:
     """Return a sentence about a failed request to Ceph. `address` is the only source IP that the key works from."""
     # A long error was cut at its start, perhaps within a key. So `start` is used only if there is no complete log line.
     start, *lines = _LOG_LINE.split(error)
-    detail = _KEY.sub("KEY", _VARYING.sub("", "; ".join(dict.fromkeys(lines)) or start))[-_ERROR_CHARS_MAX:]
+    distinct_lines = "; ".join(dict.fromkeys(lines))
+    stable_text = _VARYING.sub("", distinct_lines or start)
+    detail = _KEY.sub("KEY", stable_text)[-_ERROR_CHARS_MAX:]
     if "failed to decode key" in error:
         fix = "it cannot read the cluster's type of key, so install a client as new as the cluster"
     elif other := _other_source(image.monitors, address):

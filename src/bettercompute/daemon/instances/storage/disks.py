@@ -50,13 +50,14 @@ class CephDisks:
 
     async def fill(self, entry: messages.InstanceSpec, image: PoolImage) -> None:
         """Copy an OS image or a fetched backup into a new RBD image."""
-        path, source = self.path_of(entry, image), pool_choice.source_of(entry, image.volume_id)
+        path = self.path_of(entry, image)
+        source = pool_choice.source_of(entry, image.volume_id)
         assert source is not None, "a disk that starts empty is not filled"
         with file_errors():
             async with self._files.source(entry, source, path, disk_bytes=image.size_bytes) as (file, file_format):
                 await self.ceph.write(image, file, file_format)
-                if not image.volume_id:
-                    await self._save(image, path, await asyncio.to_thread(firmware_files.read, path))
+                if not image.volume_id:  # the root disk also gets its firmware state
+                    await self._save_firmware_files(image, path, await asyncio.to_thread(firmware_files.read, path))
 
     async def initialize_firmware(self, entry: messages.InstanceSpec, root: PoolImage) -> None:
         """Give an imported root disk its first firmware state, unless it has one. `save_firmware` stores it later."""
@@ -64,6 +65,7 @@ class CephDisks:
         with file_errors():
             await asyncio.to_thread(make_folder, path.parent)
             if not await asyncio.to_thread(firmware_files.read, path):
+                # Record that the pool has no files, so that the new ones count as unsaved changes.
                 await asyncio.to_thread(firmware_files.record_saved, path, {})
                 await asyncio.to_thread(firmware_state.initialize_for_new_disk, path, entry)
 
@@ -124,7 +126,7 @@ class CephDisks:
         with file_errors():
             await asyncio.to_thread(firmware_state.save_tpm, path.parent)
             if (files := await asyncio.to_thread(firmware_files.read_if_unsaved, path)) is not None:
-                await self._save(root, path, files)
+                await self._save_firmware_files(root, path, files)
 
     def path_of(self, entry: messages.InstanceSpec, image: PoolImage) -> Path:
         """Return the path from which the names of an image's local files are derived. No file has this path itself."""
@@ -132,6 +134,6 @@ class CephDisks:
         stem = f"volume-{checked_id(image.volume_id)}" if image.volume_id else f"root-{image.rebuilds}"
         return folder_of(self._files.folder, entry.allocation_id) / f"{stem}.rbd"
 
-    async def _save(self, root: PoolImage, path: Path, files: firmware_files.Files) -> None:
+    async def _save_firmware_files(self, root: PoolImage, path: Path, files: firmware_files.Files) -> None:
         await self.ceph.save(root, firmware_files.OBJECT, await asyncio.to_thread(firmware_files.pack, files))
         await asyncio.to_thread(firmware_files.record_saved, path, files)

@@ -27,7 +27,7 @@ OBJECT: Final = pool_disks.FIRMWARE_OBJECT
 _SAVED: Final = ".saved"
 # The suffixes of the packed files: UEFI variables and TPM state (also a snapshot's copies), notes on the firmware
 # (`.firmware`), and an imported guest's original cloud-init files (`.seed`).
-_ENDING: Final = re.compile(r"(\.snapshot-[0-9]{1,19})?\.(vars|tpm)|\.firmware|\.seed")
+_SUFFIX: Final = re.compile(r"(\.snapshot-[0-9]{1,19})?\.(vars|tpm)|\.firmware|\.seed")
 _BYTES_MAX: Final = 16 << 20
 
 Files = dict[str, bytes]
@@ -36,15 +36,16 @@ Files = dict[str, bytes]
 
 def read(root: Path) -> Files:
     """Return the files that the host has."""
-    endings = sorted(path.name.removeprefix(root.stem) for path in root.parent.glob(f"{root.stem}.*"))
-    found = {ending: LocalFiles().read(root.with_suffix(ending)) for ending in filter(_ENDING.fullmatch, endings)}
-    return {ending: content for ending, content in found.items() if content is not None}
+    suffixes = sorted(path.name.removeprefix(root.stem) for path in root.parent.glob(f"{root.stem}.*"))
+    found = {suffix: LocalFiles().read(root.with_suffix(suffix)) for suffix in filter(_SUFFIX.fullmatch, suffixes)}
+    return {suffix: content for suffix, content in found.items() if content is not None}
 
 
 def read_if_unsaved(root: Path) -> Files | None:
     """Return the files if they have unsaved changes. None also if the pool's files were never loaded here."""
-    saved, files = LocalFiles().read(root.with_suffix(_SAVED)), read(root)
-    return None if saved is None or saved == _hashes(files) else files
+    saved_hashes = LocalFiles().read(root.with_suffix(_SAVED))
+    files = read(root)
+    return None if saved_hashes is None or saved_hashes == _hashes(files) else files
 
 
 def record_saved(root: Path, files: Files) -> None:
@@ -57,11 +58,11 @@ def install(root: Path, files: Files) -> None:
     present = read(root)
     # Remove the hashes first. If the daemon is killed midway, the mixed files must not count as a local change.
     root.with_suffix(_SAVED).unlink(missing_ok=True)
-    for ending in present.keys() - files.keys():
-        root.with_suffix(ending).unlink()
-    for ending, content in files.items():
-        if content != present.get(ending):
-            replace_file(LocalFiles(), root.with_suffix(ending), content)
+    for suffix in present.keys() - files.keys():
+        root.with_suffix(suffix).unlink()
+    for suffix, content in files.items():
+        if content != present.get(suffix):
+            replace_file(LocalFiles(), root.with_suffix(suffix), content)
     record_saved(root, files)
 
 
@@ -74,12 +75,12 @@ def unpack(packed: bytes) -> Files:
     """Undo `pack`. The object is not trusted, because any host that had the disk may have written it."""
     try:
         stored = json.loads(zlib.decompressobj().decompress(packed, _BYTES_MAX))
-        return {key: base64.b64decode(value, validate=True) for key, value in stored.items() if _ENDING.fullmatch(key)}
+        return {key: base64.b64decode(value, validate=True) for key, value in stored.items() if _SUFFIX.fullmatch(key)}
     except zlib.error, ValueError, TypeError, AttributeError, RecursionError:
         problem = "the guest's UEFI variables and TPM state are damaged in the storage pool"
         raise InstanceFailed("variables-unfit", f"{problem}: restore a backup") from None
 
 
 def _hashes(files: Files) -> bytes:
-    lines = (f"{ending} {hashlib.sha256(content).hexdigest()}\n" for ending, content in sorted(files.items()))
+    lines = (f"{suffix} {hashlib.sha256(content).hexdigest()}\n" for suffix, content in sorted(files.items()))
     return "".join(lines).encode()

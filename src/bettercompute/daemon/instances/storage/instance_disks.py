@@ -51,11 +51,12 @@ class InstanceDisks:
         self._instance = owner
         self._host = around
         self._secret = secret
-        self._saving = asyncio.Lock()
+        self._firmware_lock = asyncio.Lock()
 
     async def images(self) -> list[PoolImage]:
         """Return the root disk and the volumes, each with its key."""
-        spec, disks = self._record.entry, pool_choice.select_disks(self._record.entry).values()
+        spec = self._record.entry
+        disks = pool_choice.select_disks(spec).values()
         if not all(disk is not None and pool_choice.is_ready(spec, disk) for disk in disks):
             raise PoolPending("the storage agent has not made its disks and keys yet")
         return [await self._image(disk) for disk in filter(None, disks)]
@@ -85,7 +86,8 @@ class InstanceDisks:
             except InstanceFailed, TimeoutError:
                 return False
             if key != stored[ref]:
-                changed |= {ref: key, ref + _GUEST_KEY_SUFFIX: stored.get(ref + _GUEST_KEY_SUFFIX, stored[ref])}
+                key_at_boot = stored.get(ref + _GUEST_KEY_SUFFIX, stored[ref])
+                changed |= {ref: key, ref + _GUEST_KEY_SUFFIX: key_at_boot}
         if changed:
             await self._store_keys(changed)
             await self.report_outdated_keys()
@@ -128,13 +130,13 @@ class InstanceDisks:
             async with self._host.places.copying():
                 await self._pools.disks.fill(self._record.entry, image)
             await self._note_filled([image])
-        await self._note_filled(images)
+        await self._note_filled(images)  # also those that start empty
 
     async def prepare(self, seed: Seed) -> tuple[Disk, ...]:
         """Make the files for the next boot, and return the disks. `fill` precedes it."""
         self._require_fill_confirmed()
         images = await self.images()
-        async with self._saving:
+        async with self._firmware_lock:
             disks = await self._pools.disks.prepare(self._record.entry, images, seed)
         await self.save_firmware()
         await self.report_outdated_keys()
@@ -154,7 +156,7 @@ class InstanceDisks:
 
     async def save_firmware(self) -> None:
         """Store the firmware's state in the pool, unless another host may own the disks by now."""
-        async with self._saving:
+        async with self._firmware_lock:
             record, is_fenced = self._record, self._instance.situation.fenced
             # In a migration, only the host that has the guest's IP addresses owns the disks. `shares_disks` means
             # that the migration has left this allocation behind.
@@ -176,7 +178,8 @@ class InstanceDisks:
         images = await self.images()
         if new := [image for image in images if image.disk_id not in plugged]:
             # Hot-plug works neither for a root disk nor for an imported VM that keeps its original virtual hardware.
-            if kept_devices.are_in_use(spec) or not new[0].volume_id:
+            is_root_new = not new[0].volume_id
+            if kept_devices.are_in_use(spec) or is_root_new:
                 raise PoolPending("the guest gets this disk only when it boots: restart the instance")
             self._require_not_open_elsewhere(new)
             if unfilled := self._unfilled(new):
@@ -236,6 +239,7 @@ class InstanceDisks:
         return {ref: value for ref in refs if ref and (value := await records.secret(allocation_id, ref)) is not None}
 
     def _unfilled(self, images: Sequence[PoolImage]) -> list[PoolImage]:
+        """Return the images that need content, and that neither the spec nor this host's record lists as filled."""
         disk_ids = pool_choice.disks_not_confirmed_filled(self._record.entry).difference(self._record.filled_disks)
         return [image for image in images if image.disk_id in disk_ids]
 
@@ -268,7 +272,7 @@ class InstanceDisks:
 
     async def _unplug(self, disk_ids: Collection[str]) -> None:
         spec, plugs = self._record.entry, self._pools.plugs
-        if not kept_devices.are_in_use(spec):
+        if not kept_devices.are_in_use(spec):  # an imported VM's original virtual hardware has no hot-plug
             await self.check_cluster_reachable()
             for disk_id in sorted(disk_ids):
                 await plugs.unplug(spec.allocation_id, disk_id)

@@ -27,6 +27,7 @@ from bettercompute.vms.storage.pool_snapshots import BACKUP, REVERT, SNAPSHOT
 
 __all__: list[str] = []
 
+# How long the host waits for the storage agent's snapshot: while the guest is held, and otherwise.
 _HELD_S_MAX: Final = 10
 _UNHELD_S_MAX: Final = 120
 _POLL_S: Final = 0.2
@@ -62,10 +63,10 @@ class InstanceSnapshots:
         await progress("taking a snapshot", None)
         name, is_quiesced = await self._take(BACKUP + order.backup_id, images, running=running)
         backed_up = images[:1] if order.root_only else images  # the agent takes a snapshot of all disks anyway
-        listed = await self._snapshot_sizes(backed_up)
-        parent = pool_snapshots.last_attempt_on_all_disks(BACKUP + order.parent_id, listed)
+        sizes_per_disk = await self._snapshot_sizes(backed_up)
+        parent = pool_snapshots.last_attempt_on_all_disks(BACKUP + order.parent_id, sizes_per_disk)
         # An incremental backup needs the parent backup's snapshot on every disk, with an unchanged size.
-        if any(sizes.get(parent) != sizes.get(name) for sizes in listed):
+        if any(sizes.get(parent) != sizes.get(name) for sizes in sizes_per_disk):
             parent = ""
         manifest = messages.BackupManifest(order=order, incremental=bool(parent), quiesced=is_quiesced)
         # `why_whole` tells the user why this is a full backup.
@@ -114,9 +115,11 @@ class InstanceSnapshots:
 
     async def _take(self, subject: str, images: Sequence[PoolImage], *, running: bool) -> tuple[str, bool]:
         """Return the name of a snapshot of all images at one moment, and whether its file systems are clean."""
-        allocation_id, are_several = self._situation.entry.allocation_id, len(images) > 1
+        allocation_id = self._situation.entry.allocation_id
+        # The agent takes the disks one by one, so several disks show one moment only if the guest writes nothing.
+        has_several_disks = len(images) > 1
         holding = (
-            self._pool_snapshots.hold(allocation_id, may_pause=are_several)
+            self._pool_snapshots.hold(allocation_id, may_pause=has_several_disks)
             if running
             else contextlib.nullcontext(QuiesceState())
         )
@@ -132,7 +135,7 @@ class InstanceSnapshots:
                 problem = f"the storage agent has not taken a snapshot within {limit_s} seconds"
                 raise InstanceFailed(SNAPSHOT_LATE if is_held else "snapshot-failed", problem) from None
         # `has_lasted`: the guest stayed held until the snapshot was taken.
-        if running and are_several and not hold.has_lasted:
+        if running and has_several_disks and not hold.has_lasted:
             raise InstanceFailed("interrupted", "the guest has not stood still for the snapshot of its disks")
         is_clean = not running or (hold.is_frozen and hold.has_lasted)
         return name, is_clean
@@ -142,9 +145,8 @@ class InstanceSnapshots:
 
         No image had that name before, so the snapshot was taken during this call.
         """
-        name = pool_snapshots.next_attempt_name(
-            subject, (name for names in await self._snapshot_sizes(images) for name in names)
-        )
+        sizes_per_disk = await self._snapshot_sizes(images)
+        name = pool_snapshots.next_attempt_name(subject, (used for sizes in sizes_per_disk for used in sizes))
         self._situation.wants_snapshot = name
         self._around.report_soon()
         try:
@@ -166,7 +168,8 @@ class InstanceSnapshots:
         undoes the revert. Afterwards it contains `reverted_at_ms`. So after a failover, no host boots half-reverted
         disks, or repeats a revert after the guest has run.
         """
-        root, done_note = images[0], str(spec.reverted_at_ms)
+        root = images[0]
+        done_note = str(spec.reverted_at_ms)
         if (note := await self._pool_snapshots.note(root)) == done_note:
             return
         undo_subject = REVERT + done_note

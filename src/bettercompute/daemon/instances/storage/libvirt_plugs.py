@@ -23,8 +23,9 @@ _NO_SECRETS: Final = "not supported by the connection driver|virtsecretd"
 
 async def define_key_secret(allocation_id: str, image: PoolImage) -> None:
     """Define a secret that libvirt neither stores nor shows. It passes the key to QEMU encrypted."""
-    name, secret = pool_domain.secret_uuid(allocation_id, image), Element("secret", ephemeral="yes", private="yes")
-    add(secret, "uuid", name)
+    uuid = pool_domain.secret_uuid(allocation_id, image)
+    secret = Element("secret", ephemeral="yes", private="yes")
+    add(secret, "uuid", uuid)
     add(add(secret, "usage", type="ceph"), "name", f"{NAME_PREFIX}{allocation_id}-{image.disk_id}")
     with private_folder() as folder:
         (folder / "secret.xml").write_bytes(tostring(secret))
@@ -36,19 +37,19 @@ async def define_key_secret(allocation_id: str, image: PoolImage) -> None:
                 raise
             fix = "install libvirt-daemon-driver-secret, and start virtsecretd or restart libvirtd"
             raise InstanceFailed("start-failed", f"libvirt cannot take the key of a pooled disk: {fix}") from None
-        await virsh("secret-set-value", name, "--file", str(folder / "key"))
+        await virsh("secret-set-value", uuid, "--file", str(folder / "key"))
 
 
 async def remove_key_secrets(allocation_id: str) -> None:
     """Remove an allocation's secrets. libvirt needs one only while QEMU opens the image."""
     listing = await virsh("secret-list", "--ephemeral", unless=_NO_SECRETS)
-    for name in re.findall(rf"(\S+) +ceph {NAME_PREFIX}{allocation_id}-", listing):
-        await virsh("secret-undefine", name, unless="Secret not found")
+    for uuid in re.findall(rf"(\S+) +ceph {NAME_PREFIX}{allocation_id}-", listing):
+        await virsh("secret-undefine", uuid, unless="Secret not found")
 
 
 async def targets_of(allocation_id: str) -> dict[str, str]:
     """Return libvirt's name of each image of a running guest, by disk id."""
-    disks = (await _running(allocation_id)).iterfind("devices/disk[@type='network']")
+    disks = (await _live_domain(allocation_id)).iterfind("devices/disk[@type='network']")
     return {
         alias.attrib["name"].removeprefix(pool_domain.ALIAS_PREFIX): target.attrib["dev"]
         for disk in disks
@@ -76,7 +77,7 @@ class LibvirtDiskHotplug:
         """Attach a volume at its PCIe port."""
         assert disk.image is not None
         allocation_id = plan.entry.allocation_id
-        if (port := pool_domain.spare_port(await _running(allocation_id), disk.image.port)) is None:
+        if (port := pool_domain.spare_port(await _live_domain(allocation_id), disk.image.port)) is None:
             raise InstanceFailed("attach-failed", "the guest has no port for the volume: restart the instance")
         element = pool_domain.add_image(Element("devices"), plan.entry, disk, is_hotplug=True)
         pool_domain.plug_into(element, port)
@@ -110,7 +111,7 @@ class LibvirtDiskHotplug:
             self._guest_sizes[disk.image.user] = size_bytes
 
 
-async def _running(allocation_id: str) -> Element:
+async def _live_domain(allocation_id: str) -> Element:
     """Return a guest's XML, or an empty element if it has no process."""
     xml = await virsh("dumpxml", NAME_PREFIX + allocation_id, unless=NOT_RUNNING)
     domain = fromstring(xml or "<domain/>")  # noqa: S314 - libvirt has written it

@@ -24,7 +24,7 @@ VOLUME_BUSY: Final = "volume-busy"
 def select_disks(entry: messages.InstanceSpec) -> dict[str, messages.PoolDisk | None]:
     """Return the disk for the root and for each volume, by volume id. None: the spec has no disk yet."""
     disks = sorted(entry.pool.disks, key=lambda disk: disk.rebuilds)
-    # `>=`: after a database restore, the spec's `rebuilds` may be lower than the disk's. The disk is still used then.
+    # Take the oldest root disk that is new enough. After a database restore, it may be newer than the spec says.
     root = next((disk for disk in disks if not disk.volume_id and disk.rebuilds >= entry.rebuilds), None)
     found = {"": root}
     for volume_id in (volume.volume_id for volume in entry.volumes if not volume.deleted):

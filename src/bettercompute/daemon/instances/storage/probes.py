@@ -59,19 +59,19 @@ class PoolProbes:
             self._changed.clear()
             tasks = []
             if (ports := self._around.ports.pools) is not None:
-                tasks = [
-                    asyncio.create_task(self._repeat(ports.disks, pool)) for pool in self._pools if pool.probe_serial
-                ]
+                with_test_image = [pool for pool in self._pools if pool.probe_serial]
+                tasks = [asyncio.create_task(self._probe_regularly(ports.disks, pool)) for pool in with_test_image]
             try:
                 await self._changed.wait()
             finally:
                 await cancel_all(*tasks)
 
-    async def _repeat(self, disks: PoolDisks, pool: messages.HostPool) -> None:
-        # The Ceph key is empty until it has been fetched. An error doubles the pause, so the first is `_RETRY_S`.
-        key, pause_s = b"", _RETRY_S / 2
+    async def _probe_regularly(self, disks: PoolDisks, pool: messages.HostPool) -> None:
+        key = b""  # until it has been fetched
+        pause_s = _RETRY_S / 2  # an error doubles it, so the first pause is `_RETRY_S`
         while True:
             try:
+                # This key belongs to the host, so the allocation id is empty.
                 key = key or await self._around.fetch_secret(pool_probes.REFERENCE_PREFIX + pool.name, "")
                 image = _image_of(pool, key)
                 if problem := await disks.probe(image, pool.address):
@@ -82,8 +82,9 @@ class PoolProbes:
                 pause_s = min(2 * pause_s, _EVERY_S)  # a gateway limits a node's requests for secrets
             else:
                 pause_s = _RETRY_S if problem else _EVERY_S  # a failover may be waiting for this host
-                if (found := (pool.probe_serial, problem[:MAX_SENTENCE_CHARS])) != self._results.get(pool.name):
-                    self._results[pool.name] = found
+                result = (pool.probe_serial, problem[:MAX_SENTENCE_CHARS])
+                if result != self._results.get(pool.name):
+                    self._results[pool.name] = result
                     self._around.report_soon()
             await asyncio.sleep(pause_s)
 

@@ -46,7 +46,7 @@ class SimulatedPools:
         self.paused: set[str] = set()
         """The guests of these allocations are paused for a snapshot, and begin no write."""
         self._download = download
-        self._call = call
+        self._test_hook = call
         self._fetched: dict[str, bytes] = {}
 
     def ports(self, upload: Upload) -> Pools:
@@ -56,7 +56,7 @@ class SimulatedPools:
     @contextlib.asynccontextmanager
     async def opened(self, image: PoolImage, method: str) -> AsyncIterator[CephState]:
         """Yield the cluster for a call of the host itself, if the image's key works."""
-        await self._call(method, "")
+        await self._test_hook(method, "")
         await self._connect([image])
         with self.ceph.now() as state:
             yield state
@@ -110,7 +110,7 @@ class SimulatedPools:
 
     async def reach(self, image: PoolImage) -> PoolReachability:
         """Return what the cluster says to the key."""
-        await self._call("reach", "")
+        await self._test_hook("reach", "")
         with self.ceph.now() as state:
             return PoolReachability[self._answer(state, image).upper()]
 
@@ -127,7 +127,7 @@ class SimulatedPools:
 
     async def fetch(self, entry: messages.InstanceSpec, unfilled: Sequence[PoolImage], secret: _Secret) -> None:
         """Download the content of the images."""
-        await self._call("fetch", entry.allocation_id)
+        await self._test_hook("fetch", entry.allocation_id)
         # The root disk has an empty volume id.
         sources = {"": entry.image} | {volume.volume_id: volume.image for volume in entry.volumes}
         for image in unfilled:
@@ -135,14 +135,14 @@ class SimulatedPools:
 
     async def fill(self, entry: messages.InstanceSpec, image: PoolImage) -> None:
         """Overwrite an image with what `fetch` has downloaded. The test hook `call` sees this as `copy`."""
-        await self._call("copy", entry.allocation_id)
+        await self._test_hook("copy", entry.allocation_id)
         await self._connect([image], needs_space=True)
         with self.ceph.now() as state:
             state.overwrite(image.name, self._fetched.pop(image.disk_id))
 
     async def prepare(self, entry: messages.InstanceSpec, images: Sequence[PoolImage], seed: Seed) -> tuple[Disk, ...]:  # noqa: ARG002 - guests read none
         """Return the disks."""
-        await self._call("prepare", entry.allocation_id)
+        await self._test_hook("prepare", entry.allocation_id)
         return self.attached(entry, images)
 
     async def expect(self, entry: messages.InstanceSpec, images: Sequence[PoolImage], seed: bytes) -> tuple[Disk, ...]:  # noqa: ARG002 - as in `prepare`
@@ -158,45 +158,48 @@ class SimulatedPools:
 
     async def save_firmware(self, entry: messages.InstanceSpec, root: PoolImage) -> None:  # noqa: ARG002 - guests have none
         """Do nothing, which may still fail or take time."""
-        await self._call("save_firmware", entry.allocation_id)
+        await self._test_hook("save_firmware", entry.allocation_id)
 
     # DiskHotplug.
 
     async def plugged(self, allocation_id: str) -> Collection[str]:
         """Return the disks that the guest has open."""
-        await self._call("plugged", allocation_id)
+        await self._test_hook("plugged", allocation_id)
         with self.ceph.now() as state:
             return [client.partition("/")[2] for client in _clients(state, f"{allocation_id}/")]
 
     async def plug(self, plan: Plan, disk: Disk) -> None:
         """Open a volume, if the guest still runs."""
         allocation_id = plan.entry.allocation_id
-        await self._call("plug", allocation_id)
+        await self._test_hook("plug", allocation_id)
         assert disk.image is not None, "only images are plugged in"
         await self._connect([disk.image])
         with self.ceph.now() as state:
             if not (others := _clients(state, f"{allocation_id}/")):
                 raise InstanceFailed("not-running", "the guest does not run: start it")
-            address = self._address(state, disk.image)
-            state.open(name := f"{allocation_id}/{disk.image.disk_id}", disk.image.name, address=address)
+            name = f"{allocation_id}/{disk.image.disk_id}"
+            state.open(name, disk.image.name, address=self._address(state, disk.image))
+            # The new watcher expires together with the guest's others: see `renew`.
             state.clients[name].renewed_ms = state.clients[others[0]].renewed_ms
 
     async def unplug(self, allocation_id: str, disk_id: str) -> None:
         """Close a volume, unless the guest is `busy` or waits for a write."""
-        await self._call("unplug", allocation_id)
+        await self._test_hook("unplug", allocation_id)
         if allocation_id not in self.busy and not self.has_pending_write(allocation_id):
             with self.ceph.now() as state:
                 state.close(f"{allocation_id}/{disk_id}")
 
     async def grow(self, allocation_id: str, disk: Disk) -> None:  # noqa: ARG002 - guests do not look at sizes
         """Do nothing, which may still fail or take time."""
-        await self._call("grow", allocation_id)
+        await self._test_hook("grow", allocation_id)
 
     async def _connect(self, images: Sequence[PoolImage], *, needs_space: bool = False) -> None:
-        def hears(state: CephState) -> bool:
+        """Wait until the cluster responds, and fail unless it accepts the keys of all these images."""
+
+        def responds(state: CephState) -> bool:
             return all(self._answer(state, image) != "silent" for image in images) and not (needs_space and state.full)
 
-        if not await self.ceph.waits_for(hears):
+        if not await self.ceph.waits_for(responds):
             raise InstanceFailed("pool-unreachable", "the simulated storage pool does not answer the host: try again")
         with self.ceph.now() as state:
             if any(self._answer(state, image) != "answers" for image in images):

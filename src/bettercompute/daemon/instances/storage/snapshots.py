@@ -49,7 +49,7 @@ class _Disk:
 
 
 class CephSnapshots:
-    """See `PoolSnapshots`."""
+    """Implements `PoolSnapshots` with Ceph's programs."""
 
     def __init__(self, disks: CephDisks, files: FileDisks, chains: FileChains) -> None:
         self._disks = disks
@@ -123,9 +123,11 @@ class CephSnapshots:
         progress: Progress,
     ) -> None:
         """Stream a full backup straight from Ceph. An incremental one passes through a local file, disk by disk."""
-        order, root = manifest.order, self._disks.path_of(entry, source.images[0])
+        order = manifest.order
+        root = self._disks.path_of(entry, source.images[0])
         transfer = self._chains.transfer(order.plan, order.bits_per_second, secret, progress)
-        manifest.compressed, copy = True, root.with_name(f"{COPY_PREFIX}{order.backup_id}.qcow2")
+        copy = root.with_name(f"{COPY_PREFIX}{order.backup_id}.qcow2")
+        manifest.compressed = True
         with file_errors():
             small_files = await asyncio.to_thread(read_non_disk_files, root, entry, order)
             await progress("finding the data", None)
@@ -167,9 +169,10 @@ def align_to_qcow2_clusters(extents: Iterable[Mapping[str, int]], *, size_bytes:
     """Widen the extents from `rbd diff`, also discarded ones, to whole qcow2 clusters, sorted and without overlap."""
     found: list[range] = []
     for start, end in sorted((extent["offset"], extent["offset"] + extent["length"]) for extent in extents):
-        first = max(start - start % _CLUSTER_BYTES, found[-1].stop if found else 0)
-        # `-end % _CLUSTER_BYTES` is the distance to the next cluster boundary.
-        if first < (stop := min(end + -end % _CLUSTER_BYTES, size_bytes)):
+        rounded_down, rounded_up = start - start % _CLUSTER_BYTES, end + -end % _CLUSTER_BYTES
+        first = max(rounded_down, found[-1].stop if found else 0)
+        stop = min(rounded_up, size_bytes)
+        if first < stop:
             found.append(range(first, stop))
     return found
 

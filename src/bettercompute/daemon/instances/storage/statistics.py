@@ -37,14 +37,14 @@ class PooledStatistics:
     def refresh(self, allocation_ids: Sequence[str]) -> None:
         """Start a round of queries, unless the last round is still under way."""
         if allocation_ids and (self._query_task is None or self._query_task.done()):
-            self._query_task = asyncio.create_task(self._ask(allocation_ids), name="disk statistics")
+            self._query_task = asyncio.create_task(self._query_guests(allocation_ids), name="disk statistics")
 
     def forget(self, allocation_id: str) -> None:
         """Start at zero for a guest that has ended."""
         self._readings.pop(allocation_id, None)
         self._sums.pop(allocation_id, None)
 
-    async def _ask(self, allocation_ids: Sequence[str]) -> None:
+    async def _query_guests(self, allocation_ids: Sequence[str]) -> None:
         for allocation_id in allocation_ids:
             readings = self._readings.setdefault(allocation_id, {})
             sums = self._sums.setdefault(allocation_id, {})
