@@ -68,8 +68,9 @@ def check_kernel_args(text: str) -> str:
         raise refuse(Reason.BAD_REQUEST, f"kernel_args has more than {_CHARACTERS_MAX} characters: leave some out")
     for number, argument in enumerate(arguments, 1):
         found = _ARGUMENT.fullmatch(argument)
-        driver, dot, _ = (found["name"] if found else "").replace("-", "_").partition(".")
-        is_allowed = (driver not in _NOT_DRIVERS) if dot else (driver in _HARDWARE_ARGUMENTS)
+        name = found["name"].replace("-", "_") if found else ""  # Linux treats - and _ in a name alike
+        driver, dot, _ = name.partition(".")
+        is_allowed = (driver not in _NOT_DRIVERS) if dot else (name in _HARDWARE_ARGUMENTS)
         if not is_allowed:
             raise refuse(
                 Reason.BAD_REQUEST,

@@ -94,14 +94,16 @@ def disk_read_verdict(disk: str, exit_code: int, output: str, *, errors: str, ti
         what = "it has stopped answering" if timed_out else f"a read has failed ({fio_error})"
         return check(Outcome.FAILED, "disk-errors", f"{what}: reseat or replace the disk")
     if exit_code or error or not read_summary:
-        outcome = Outcome.SKIPPED if error or exit_code in _NOT_RUN else Outcome.FAILED
+        is_tool_failure = bool(error) or exit_code in _NOT_RUN  # any `error` here is one of `_FIO_OWN_ERRORS`
+        outcome = Outcome.SKIPPED if is_tool_failure else Outcome.FAILED
         return check(outcome, INCOMPLETE, f"fio has not read it ({fio_error}): check again")
     return check(Outcome.OK, message=read_summary)
 
 
 def gpu_verdict(output: str, *, errors: str, timed_out: bool, gpus: Mapping[str, str], log: str) -> Check:
     """Judge a run of `dcgmi diag`. `gpus` has the device id of each NVIDIA GPU on the bus, by its address."""
-    check, untested = partial(_check, GPUS), partial(untested_gpus_verdict, INCOMPLETE, gpus=gpus, log=log)
+    check = partial(_check, GPUS)
+    untested = partial(untested_gpus_verdict, INCOMPLETE, gpus=gpus, log=log)
     if timed_out:
         return check(Outcome.FAILED, INCOMPLETE, "DCGM's tests did not end: check again")
     try:
@@ -191,7 +193,7 @@ def ecc_verdict(errors: Mapping[str, int] | None) -> Check:
     check = partial(_check, "ECC")
     if errors is None:
         return check(Outcome.SKIPPED, "no-ecc-counters", "Linux has no counters for this memory: read the BMC's log")
-    if found := [f"{where}: {count:,}" for where, count in errors.items() if count]:
+    if found := [f"{module}: {count:,}" for module, count in errors.items() if count]:
         return check(
             Outcome.FAILED, "memory-errors", f"ECC errors in {join_first_sentences(found)}: replace that memory module"
         )
@@ -208,6 +210,7 @@ def log_verdict(*, before: str | None, after: str | None) -> Check:
         return check(Outcome.SKIPPED, "no-kernel-log", "dmesg has failed: read the BMC's log")
     old = set(before.splitlines())
     new = [line for line in after.splitlines() if line not in old]
+    # The firmware logs PCIe errors as "[Hardware Error]" too. They are judged below, and not as machine checks.
     reports = _pcie_reports(new)
     non_pcie_lines = (line for line in new if not any(number in reports for number in _APEI_REPORT.findall(line)))
     if errors := list(filter(_HARDWARE_ERROR.search, non_pcie_lines)):

@@ -33,7 +33,8 @@ _SILENCE_MS: Final = 20 * MINUTE_MS
 _NO_BMC: Final = "it has no BMC, so it cannot be rented out: `better-compute machines add NAME --bmc HOST` gives it one"
 _BMC_REASONS: Final = ("bmc-", "ipmi-disabled", "machine-not-recognized", "wrong-machine")
 # The tests, in the order in which they run.
-_NAMES: Final = ("bmc", "boot-override", "ramdisk", "hardware", "console", "smart", "purge")
+_TEST_NAMES: Final = ("bmc", "boot-override", "ramdisk", "hardware", "console", "smart", "purge")
+_NO_TROUBLE: Final = ()  # see `_leave_ramdisk`
 _ABORT_MESSAGES: Final = {
     JOURNAL_LOST: "the machine has restarted during the check",
     INTERRUPTED: "the ramdisk's daemon has died during the check",
@@ -94,7 +95,7 @@ def wait_for_verdicts(order: Order, progress: Progress, seen: Seen, *, overdue: 
         return _leave_ramdisk(progress, seen, ("command-gone", "its command no longer exists: check again"))
     if command.state is CommandState.SUCCEEDED:
         if command.attestation is Attestation.VERIFIED:
-            return _leave_ramdisk(progress, seen, (), *command.checks)
+            return _leave_ramdisk(progress, seen, _NO_TROUBLE, *command.checks)
         # The signature has yet to be verified, so poll again soon.
         if command.attestation is Attestation.EXPECTED:
             return Wait(due=True)
@@ -104,9 +105,10 @@ def wait_for_verdicts(order: Order, progress: Progress, seen: Seen, *, overdue: 
     is_silent_too_long = 0 < offline_since_ms <= seen.now_ms - _SILENCE_MS
     gives_up = overdue or is_silent_too_long
     if command.state not in TERMINAL and not gives_up:
-        if offline_since_ms != progress.silent_ms:
+        if offline_since_ms != progress.silent_ms:  # the ramdisk has just gone offline, or has come back
             return GoTo(replace(progress, silent_ms=offline_since_ms))
         return Wait(command.stage if seen.system else "the ramdisk is not connected")
+    # The check has no result. That counts against the machine only if the command reached it and was then aborted.
     abort_message = (
         _ABORT_MESSAGES.get(command.reason) if command.state in TERMINAL else "the machine has stopped answering"
     )
@@ -116,7 +118,7 @@ def wait_for_verdicts(order: Order, progress: Progress, seen: Seen, *, overdue: 
         )
     message = f"{abort_message}: look at its console and the BMC's log for a fault of power, cooling, memory or a disk"
     name = "burn-in" if order.burn_in_ms else "ramdisk"
-    return _leave_ramdisk(progress, seen, (), Check(name, "", Outcome.FAILED, checks.CHECK_ABORTED, message))
+    return _leave_ramdisk(progress, seen, _NO_TROUBLE, Check(name, "", Outcome.FAILED, checks.CHECK_ABORTED, message))
 
 
 def _is_offline_after_burn_in(order: Order, progress: Progress, seen: Seen) -> bool:
@@ -135,8 +137,7 @@ def add_verdicts_to_end(order: Order, progress: Progress, seen: Seen, end: End) 
     """
     if end.state is WorkflowState.CANCELLED:
         return _end_unfinished(progress, seen, end)
-    # (reason, message) if the ramdisk gave no usable verdicts.
-    if progress.trouble:
+    if progress.trouble:  # the ramdisk gave no usable verdicts; this is (reason, message)
         end = replace(end, state=WorkflowState.FAILED, reason=progress.trouble[0], message=progress.trouble[1])
         return _end_unfinished(progress, seen, end)
     # START is the last step, so a workflow that has reached it got into the ramdisk.
@@ -158,7 +159,7 @@ def _end_unfinished(progress: Progress, seen: Seen, end: End) -> End:
     """End an unfinished check. It never passes a machine, but the failures that it has found count."""
     if not checks.failures(progress.checks):
         return end
-    unreached = [name for name in _NAMES if all(verdict.name != name for verdict in progress.checks)]
+    unreached = [name for name in _TEST_NAMES if all(verdict.name != name for verdict in progress.checks)]
     skipped = (Check(name, "", Outcome.SKIPPED, "not-reached", "the check ended before it") for name in unreached)
     return replace(end, checks=checks.carry_over_untested_failures((*progress.checks, *skipped), seen.earlier_checks))
 
@@ -188,7 +189,7 @@ def _failed_boot(order: Order, progress: Progress, end: End) -> tuple[Check, ...
         name = "bmc"
     else:
         return ()
-    later = _NAMES[_NAMES.index(name) + 1 :]
+    later = _TEST_NAMES[_TEST_NAMES.index(name) + 1 :]
     return (
         Check(name, "", Outcome.FAILED, end.reason, end.message),
         *(Check(later_name, "", Outcome.SKIPPED, "not-reached", f"the check ended at {name}") for later_name in later),

@@ -69,7 +69,7 @@ def from_result(result: messages.MachineCheckResult) -> tuple[Check, ...]:
     found = (Check(*(printable(getattr(check, name))[:_TEXT_MAX] for name in Check._fields)) for check in result.checks)
     known = [check if check.outcome in set(Outcome) else check._replace(outcome=Outcome.FAILED) for check in found]
     if len(known) > _CHECKS_MAX:
-        known.sort(key=lambda check: check.outcome != Outcome.FAILED)
+        known.sort(key=lambda check: check.outcome != Outcome.FAILED)  # failures first, so that the cut spares them
     return tuple(known[:_CHECKS_MAX])
 
 
@@ -83,7 +83,8 @@ def summary(checks: Iterable[Check]) -> str:
     failed = failures(checks)
     if not failed:
         return ""
-    first, more = failed[0], f" (and {len(failed) - 1} more)" if failed[1:] else ""
+    first = failed[0]
+    more = f" (and {len(failed) - 1} more)" if len(failed) > 1 else ""
     return f"{first.subject or first.name}: {first.message}{more}"
 
 
@@ -131,23 +132,24 @@ def _lost_raid_members(checks: Sequence[Check], earlier: Sequence[Check]) -> lis
     An inspection cannot detect this, because it does not see the disks behind a RAID controller.
     """
 
-    def disk(check: Check) -> str:
+    def disk_id(check: Check) -> str:
         # Identify a disk without its slot, unless its subject has only a device path to go by.
         return check.subject if check.subject.startswith("/dev/") else check.subject.rpartition(" (")[0]
 
-    def only_in(these: Sequence[Check], others: Sequence[Check]) -> list[Check]:
-        known = {disk(member) for member in others if member.name == "smart"}
-        return [member for member in these if _is_raid_member(member) and disk(member) not in known]
+    def members_in(these: Sequence[Check], *, not_in: Sequence[Check]) -> list[Check]:
+        known = {disk_id(member) for member in not_in if member.name == "smart"}
+        return [member for member in these if _is_raid_member(member) and disk_id(member) not in known]
 
-    gone = only_in(earlier, checks)
+    gone = members_in(earlier, not_in=checks)
     # Each new disk replaces one missing disk, preferably the one that was in the same slot.
-    for new in only_in(checks, earlier)[: len(gone)]:
+    for new in members_in(checks, not_in=earlier)[: len(gone)]:
         slot = new.subject.rpartition(" ")[2]
         gone.remove(next((member for member in gone if member.subject.endswith(slot)), gone[0]))
     has_raid_members = any(map(_is_raid_member, checks))
-    check_completed = all(member.reason not in {"not-reached", CHECK_ABORTED} for member in checks)
+    check_completed = all(check.reason not in {"not-reached", CHECK_ABORTED} for check in checks)
     if not has_raid_members and check_completed and not failures(gone):
         return []  # the controller is gone, or passes its disks through: the inspection shows both
+    # If this run has listed no RAID member at all, a missing disk fails only if it had failed before.
     message = "its RAID controller no longer shows it: replace the disk, or accept that with --clear-failure"
     return [
         Check("smart", member.subject, Outcome.FAILED, "disk-gone", message)

@@ -22,10 +22,10 @@ __all__ = ["NoReport", "fault_of", "read_report"]
 # The name of the report in DCGM 4, and in DCGM 3.
 _ROOTS: Final = ("DCGM Diagnostic", "DCGM GPU Diagnostic")
 _STATUSES: Final = {"pass": "pass", "warn": "warn", "skip": "skip", "skipped": "skip", "not run": "skip"}
-# These tests look at the software only. They are all that level 1 runs.
-_SOFTWARE: Final = "Deployment"
+# This category of tests looks at the software only. It is all that level 1 runs.
+_SOFTWARE_TESTS: Final = "Deployment"
 # This category tests the PCIe bus. It also runs on GPU models that DCGM cannot otherwise test.
-_BUS: Final = "Integration"
+_BUS_TESTS: Final = "Integration"
 # For each level: its description, and the tests of which at least one must have run on each GPU.
 _REQUIRED_TESTS: Final = {
     3: ("under load", {"diagnostic", "sm_stress", "targeted_stress", "targeted_power"}),
@@ -61,7 +61,7 @@ class Verdict(IntEnum):
 # reset. An error with the severity triage, or with no severity as in early versions of DCGM 3, is `INSPECT`.
 _BY_SEVERITY: Final = {0: Verdict.NONE, 1: Verdict.NONE, 2: Verdict.OUTAGE, 5: Verdict.SETTING, 6: Verdict.RESET}
 # The categories of software and of DCGM itself. A GPU that is merely busy has such errors.
-_SOFTWARE_CATEGORIES: Final = frozenset({3, 4, 5, 6, 7, 8, 16})
+_SOFTWARE_ERROR_CATEGORIES: Final = frozenset({3, 4, 5, 6, 7, 8, 16})
 # An uncontained ECC error and a failure of NVIDIA's field test are in those categories too.
 _HARDWARE_ERRORS: Final = frozenset({81, 95})
 # Xids and errors of an NVSwitch. DCGM has only their numbers. The kernel's log says whether they are fatal.
@@ -160,13 +160,15 @@ def fault_of(result: messages.DiagDcgmResult, *, level: int, gpu_count: int = 0)
 def _what_was_skipped(result: messages.DiagDcgmResult, *, level: int, gpu_count: int) -> str | None:
     """Return a message if DCGM did not run the tests that the level requires on each GPU."""
     # DCGM skips its tests of hardware on models that it does not know, and still reports success.
-    if all(test.status == "skip" for test in result.tests if level == 1 or test.category != _SOFTWARE):
+    tests_of_level = [test for test in result.tests if level == 1 or test.category != _SOFTWARE_TESTS]
+    if all(test.status == "skip" for test in tests_of_level):
         return f"DCGM skipped every test of level {level}: check that it supports these GPUs"
     gpus = {test.gpu for test in result.tests if test.HasField("gpu")}
     if level > 1 and len(gpus) < gpu_count:
         return f"DCGM tested only {len(gpus)} of {gpu_count} GPUs: restart nvidia-dcgm.service"
     ran = [test for test in result.tests if test.status != "skip" and test.HasField("gpu")]
-    if level > 1 and (untested := gpus - {test.gpu for test in ran if test.category not in {_SOFTWARE, _BUS}}):
+    hardware_runs = (test for test in ran if test.category not in {_SOFTWARE_TESTS, _BUS_TESTS})
+    if level > 1 and (untested := gpus - {test.gpu for test in hardware_runs}):
         return f"DCGM tested neither memory nor cores of GPU {min(untested)}: check that it supports it"
     for min_level, (purpose, names) in _REQUIRED_TESTS.items():
         # DCGM 3 writes "Targeted Power".
@@ -182,7 +184,7 @@ def _outcomes(report: Mapping[str, Any], serials: Mapping[int | None, str]) -> I
         title = _text(category.get("category"), _NAME_BYTES)
         for test in _objects(category.get("tests")):
             name = _text(test.get("name"), _NAME_BYTES)
-            results = _results(test, name, is_software=title == _SOFTWARE)
+            results = _results(test, name, is_software=title == _SOFTWARE_TESTS)
             is_explained = any(errors for _, status, errors in results if status == "fail")
             for gpu, reported_status, unsorted in results:
                 errors = sorted(unsorted, key=lambda error: error.verdict, reverse=True)
@@ -199,7 +201,7 @@ def _outcomes(report: Mapping[str, Any], serials: Mapping[int | None, str]) -> I
 def _results(test: Mapping[str, Any], name: str, *, is_software: bool) -> list[_Result]:
     """Return a test's result for each GPU, and then the one for the host, if any."""
     entries, summary = _objects(test.get("results")), _object(test.get("test_summary"))
-    results = [_Result(_gpu(entry), _status(entry), _errors(entry, name)) for entry in entries]
+    results = [_Result(_gpu_number(entry), _status(entry), _errors(entry, name)) for entry in entries]
     # Only DCGM 3 has this key.
     if any("gpu_id" in entry for entry in entries):
         return _reassign_host_errors(results, is_software=is_software)
@@ -262,12 +264,12 @@ def _serials(document: Mapping[str, Any]) -> dict[int | None, str]:
     listed += [
         {"gpu_id": key, "serial_num": device} for key, device in _object(document.get("GPU Device Serials")).items()
     ]
-    found = {_gpu(device): _text(device.get("serial_num"), _NAME_BYTES) for device in listed}
+    found = {_gpu_number(device): _text(device.get("serial_num"), _NAME_BYTES) for device in listed}
     # In place of a serial that it could not read, DCGM prints a word such as <<<NOT_SUPPORTED>>>.
     return {gpu: serial for gpu, serial in found.items() if gpu is not None and not serial.startswith("<<<")}
 
 
-def _gpu(result: Mapping[str, Any]) -> int | None:
+def _gpu_number(result: Mapping[str, Any]) -> int | None:
     if result.get("entity_group", "GPU") != "GPU":
         return None
     number = str(result.get("entity_id", result.get("gpu_id", result.get("gpu_ids"))))
@@ -286,11 +288,13 @@ def _errors(result: Mapping[str, Any], name: str) -> list[Error]:
 
 
 def _error(warning: Mapping[str, Any], name: str, *, has_failed: bool) -> Error:
+    """Judge one entry of the `warnings` of the test `name`, where DCGM also lists its errors."""
     values = (warning.get(key) for key in ("error_id", "error_severity", "error_category"))
     number, severity, category = (value if isinstance(value, int) else -1 for value in values)
     is_warning = number in _WARNINGS or (name, number) == _NOT_IDLE
     verdict = _BY_SEVERITY.get(severity, Verdict.INSPECT if has_failed else Verdict.NONE)
-    is_software = category in _SOFTWARE_CATEGORIES and number not in _HARDWARE_ERRORS
+    is_software = category in _SOFTWARE_ERROR_CATEGORIES and number not in _HARDWARE_ERRORS
+    # Whatever its severity, such an error does not condemn the GPU: it is harmless, or the kernel's log decides.
     if verdict is not Verdict.SETTING and (is_warning or is_software or number in _LOGGED_ERRORS):
         verdict = Verdict.NONE
     # In its software tests, DCGM 3 names the key "warnings".

@@ -56,7 +56,8 @@ def read_request(message: bytes) -> BootRequest | None:
 def firmware_uuid(text: str) -> str:
     """Return a UUID in lower case, or "" if it is none. SMBIOS writes all zeros or all ones for a missing one."""
     text = text.lower()
-    return text if is_uuid(text) and text.strip("0-") and text.strip("f-") else ""
+    is_placeholder = not text.strip("0-") or not text.strip("f-")
+    return text if is_uuid(text) and not is_placeholder else ""
 
 
 def _options(data: bytes) -> dict[int, bytes]:
@@ -66,7 +67,7 @@ def _options(data: bytes) -> dict[int, bytes]:
         if data[at] == _PAD:
             at += 1
             continue
-        end = at + 2 + data[at + 1]
+        end = at + 2 + data[at + 1]  # an option is its code, its length and its value
         if end <= len(data):
             options.setdefault(data[at], data[at + 2 : end])
         at = end

@@ -67,7 +67,7 @@ def physical(disks: Sequence[messages.Disk]) -> list[messages.Disk]:
     for number, disk in enumerate(disks):
         if disk.transport == "md":
             continue
-        key = _identity(disk) or number  # only paths to the same disk share a key
+        key = _multipath_key(disk) or number  # only paths to the same disk share a key
         is_better_path = key in found and found[key].passive and not disk.passive
         if key not in found or is_better_path:
             found[key] = disk
@@ -76,8 +76,8 @@ def physical(disks: Sequence[messages.Disk]) -> list[messages.Disk]:
 
 def other_paths(disks: Sequence[messages.Disk], disk: messages.Disk) -> list[messages.Disk]:
     """Return the devices that claim to be further paths to a disk."""
-    identity = _identity(disk)
-    return [other for other in disks if identity and other.name != disk.name and _identity(other) == identity]
+    identity = _multipath_key(disk)
+    return [other for other in disks if identity and other.name != disk.name and _multipath_key(other) == identity]
 
 
 def namespaces(disks: Sequence[messages.Disk], serial: str) -> list[messages.Disk]:
@@ -98,6 +98,7 @@ def whole_drives(disks: Sequence[messages.Disk], chosen: Sequence[messages.Disk]
 def built_in(disks: Sequence[messages.Disk]) -> list[messages.Disk]:
     """Return the internal disks, which are used by default, sorted by size and then by serial."""
     # `removable` alone tells nothing: aacraid sets it on RAID volumes, and AHCI on disks in hot-plug bays.
+    # So a removable disk is left out only if it is also read-only, or has neither a serial nor a WWN.
     fixed = [
         disk
         for disk in physical(disks)
@@ -136,7 +137,7 @@ def for_image(disks: Sequence[messages.Disk], wanted: Sequence[str]) -> list[mes
         raise DiskRefused(
             "which-disk", f"it has {_listed(candidates)}: choose with --disk SERIAL, {SMALLEST} or {MIRROR}"
         )
-    chosen = _choose(disks, wanted or [SMALLEST], candidates=candidates)
+    chosen = _choose(disks, wanted or [SMALLEST], candidates=candidates)  # without `wanted`: the only candidate
     if empty := [disk for disk in chosen if not disk.size_bytes]:
         raise DiskRefused("wrong-disk", f"{describe(empty[0])} takes no image: wipe it, which creates a namespace")
     return chosen
@@ -150,6 +151,7 @@ def for_wipe(disks: Sequence[messages.Disk], wanted: Sequence[str]) -> list[mess
         return _require_findable(disks, fixed)
     if list(wanted) == [ALL] and (named := [*fixed, *(disk for disk in on_usb(disks) if disk.serial or disk.wwn)]):
         return _require_findable(disks, named)
+    # Without `wanted`, the machine has no built-in disk at this point, and `_choose` refuses with that reason.
     if not wanted or list(wanted) in ([SMALLEST], [MIRROR]):
         return _choose(disks, wanted or [SMALLEST], candidates=_rule_candidates(fixed))
     # Disks that share a serial are wiped together by giving that serial once for each of them.
@@ -190,7 +192,7 @@ def describe(disk: messages.Disk | messages.DiskTarget) -> str:
     return f"{printable(disk.serial or disk.wwn) or 'without a serial'} ({size})"
 
 
-def _identity(disk: messages.Disk) -> tuple[str, str, int] | None:
+def _multipath_key(disk: messages.Disk) -> tuple[str, str, int] | None:
     """Return the key that all paths to a multipath disk share. None: the disk cannot have several paths."""
     return (disk.wwn, disk.serial, disk.size_bytes) if disk.wwn and disk.transport in _MULTIPATH else None
 
@@ -220,7 +222,7 @@ def _choose(
     disks: Sequence[messages.Disk], wanted: Sequence[str], *, candidates: Sequence[messages.Disk]
 ) -> list[messages.Disk]:
     count = {SMALLEST: 1, MIRROR: 2}.get(wanted[0]) if len(wanted) == 1 else None
-    if count is None:
+    if count is None:  # `wanted` is no rule, but names disks
         chosen = _refuse_duplicates([disk for name in wanted for disk in _named(disks, name, 1)])
     elif len(candidates) < count:
         raise DiskRefused(

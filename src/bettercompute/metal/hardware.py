@@ -90,11 +90,11 @@ def _each_part(hardware: messages.NodeInventory) -> Iterator[tuple[str, Mapping[
                 "firmware": disk.firmware,
             },
         )
-    nics = {nic.pci_address: nic.firmware for nic in hardware.network.interfaces if nic.pci_address}
+    nic_firmware = {nic.pci_address: nic.firmware for nic in hardware.network.interfaces if nic.pci_address}
     gpus = {gpu.pci_address: gpu for gpu in hardware.gpus.gpus}
     for function in hardware.pci.functions:
         gpu = gpus.get(function.address, messages.Gpu())
         yield (
             f"PCI device {function.address} [{function.vendor_id:04x}:{function.device_id:04x}]",
-            {"firmware": gpu.firmware or nics.get(function.address, ""), "GPU": gpu.uuid, "serial": gpu.serial},
+            {"firmware": gpu.firmware or nic_firmware.get(function.address, ""), "GPU": gpu.uuid, "serial": gpu.serial},
         )
