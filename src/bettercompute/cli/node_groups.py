@@ -56,7 +56,9 @@ def targets_of(names: Sequence[str | None], *, selector: str | None, all_nodes: 
             "list` shows them",
             code=output.EXIT_USAGE,
         )
-    return {"all": True} if all_nodes else {"nodes": nodes} if nodes else {"selector": selector}
+    if nodes:
+        return {"nodes": nodes}
+    return {"all": True} if all_nodes else {"selector": selector}
 
 
 def change(client: ApiClient, verb: str, body: dict[str, Any], group: NodeGroup, *, done: str) -> None:

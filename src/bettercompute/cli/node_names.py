@@ -23,21 +23,20 @@ _RANGE = re.compile(r"\s*(\d{1,18})\s*(?:-\s*(\d{1,18})\s*)?", re.ASCII)
 
 def fold(names: Iterable[str]) -> str:
     """Return the names in order, folding those that differ in one number into a range."""
-    # The numbers, by the prefix and the suffix around them.
-    groups: dict[tuple[str, str], list[str]] = {}
+    numbers_by_affixes: dict[tuple[str, str], list[str]] = {}
     for name in sorted(set(names)):
         match = _NUMBERED.fullmatch(name)
-        key = (match[1], match[3]) if match else (name, "")
-        groups.setdefault(key, []).append(match[2] if match else "")
+        prefix, number, suffix = match.groups() if match else (name, "", "")
+        numbers_by_affixes.setdefault((prefix, suffix), []).append(number)
     words = []
-    for (before, after), numbers in groups.items():
+    for (prefix, suffix), numbers in numbers_by_affixes.items():
         if "" in numbers:  # a name without a number, such as `web` beside `web1`
             numbers.remove("")
-            words.append(before)
+            words.append(prefix)
         if len(numbers) < FOLDED_MIN:
-            words += [f"{before}{number}{after}" for number in numbers]
+            words += [f"{prefix}{number}{suffix}" for number in numbers]
         else:
-            words.append(f"{before}[{','.join(_ranges(numbers))}]{after}")
+            words.append(f"{prefix}[{','.join(_ranges(numbers))}]{suffix}")
     return ", ".join(words)
 
 

@@ -133,8 +133,8 @@ def _host(node: dict[str, Any]) -> dict[str, str]:
 def _no_match_message(client: ApiClient, filters: dict[str, str | None]) -> str:
     parts = [f"site={filters['site']}" if filters["site"] else None, filters["selector"]]
     selector = ",".join(part for part in parts if part)
-    likely = output.run(lambda: likely_label(client, selector)) if selector else ""
-    return f"no nodes match: {likely or '`nodes list` without options shows all'}"
+    typo_hint = output.run(lambda: likely_label(client, selector)) if selector else ""
+    return f"no nodes match: {typo_hint or '`nodes list` without options shows all'}"
 
 
 @app.command()
@@ -159,7 +159,8 @@ def _daemon(version: str | None, software: dict[str, Any]) -> str | None:
 
 
 def _print_node(node: dict[str, Any]) -> None:
-    session, inventory, host = node["session"], node["inventory"], node.get("host") or {}
+    session, inventory, host = node["session"], node["inventory"], _host(node)
+    kernel = f"kernel {host['kernel']}" if host.get("kernel") else ""
     output.print_facts(
         {
             "node": node["node_id"],
@@ -169,9 +170,7 @@ def _print_node(node: dict[str, Any]) -> None:
             **standing_facts(node),
             "host": host.get("hostname"),
             "address": host.get("address"),
-            "system": ", ".join(
-                part for part in (host.get("os_name"), f"kernel {host['kernel']}" if host.get("kernel") else "") if part
-            ),
+            "system": ", ".join(part for part in (host.get("os_name"), kernel) if part),
             "machine": describe_machine(inventory["system"]) if inventory.get("system") else None,
             "site": node["site"],
             "role": node["role"],
@@ -207,16 +206,15 @@ def _print_node(node: dict[str, Any]) -> None:
     if len(custom_facts) > FACTS_SHOWN:
         output.note(f"  and {len(custom_facts) - FACTS_SHOWN} more: --json shows all")
     output.print_facts({label["key"]: label["value"] or "(empty)" for label in node["labels"]}, title="Labels")
-    output.print_facts(
-        {
-            certificate["serial"]: f"{certificate['state']}"
-            + (f" ({certificate['reason']})" if certificate["reason"] else "")
-            + f", generation {certificate['identity_generation']}, until {dated(certificate['not_after'])}"
-            + (f", only {', '.join(kinds)}" if (kinds := certificate.get("allowed_kinds")) else "")
-            for certificate in node["certificates"][:CERTIFICATES_SHOWN]
-        },
-        title="Certificates",
-    )
+    certificates = node["certificates"][:CERTIFICATES_SHOWN]
+    output.print_facts({item["serial"]: _describe_certificate(item) for item in certificates}, title="Certificates")
+
+
+def _describe_certificate(certificate: dict[str, Any]) -> str:
+    reason = f" ({certificate['reason']})" if certificate["reason"] else ""
+    validity = f"generation {certificate['identity_generation']}, until {dated(certificate['not_after'])}"
+    restriction = f", only {', '.join(kinds)}" if (kinds := certificate.get("allowed_kinds")) else ""
+    return f"{certificate['state']}{reason}, {validity}{restriction}"
 
 
 def _health(node: dict[str, Any]) -> dict[str, object]:

@@ -97,7 +97,8 @@ def print_table(
     printed on standard error when there is nothing to list. `csv` prints all columns as CSV, with a header even if
     there is no row.
     """
-    table, rest = Table(columns, order=order), iter(rows)
+    table = Table(columns, order=order)
+    rest = iter(rows)
     first = next(rest, None)
     if csv:
         for record in table.comma_separated(() if first is None else chain([first], rest)):
@@ -151,7 +152,8 @@ def pluralize(count: int, thing: str) -> str:
 
 def each(items: Iterable[T]) -> Iterator[T]:
     """Yield the items of a paged listing. Errors end the command, as in `run`."""
-    remaining, end = iter(items), object()
+    remaining = iter(items)
+    end = object()
     while (item := run(lambda: next(remaining, end))) is not end:
         yield cast("T", item)
 
@@ -195,7 +197,7 @@ def run(action: Callable[[], T]) -> T:
     except (BetterComputeError, OSError) as error:
         raise typer.Exit(report(error)) from None
     except KeyboardInterrupt:
-        raise typer.Exit(130) from None
+        raise typer.Exit(130) from None  # 128 + SIGINT, as in a shell
 
 
 def report(error: BetterComputeError | OSError, *, about: str = "") -> int:

@@ -25,12 +25,12 @@ class PauseNotice:
         self._client = client
         self._kind = kind
         self._checked_at = time.monotonic()
-        self._known: set[tuple[str | None, str]] = set()
+        self._known_pauses: set[tuple[str | None, str]] = set()
         """The kind and the start time of each current pause. The kind is None for a pause of all kinds."""
 
     def poll(self) -> bool:
         """Call `check` if the polling interval has passed, and return whether the kind is paused."""
-        return self.check() if time.monotonic() >= self._checked_at + _EVERY_S else bool(self._known)
+        return self.check() if time.monotonic() >= self._checked_at + _EVERY_S else bool(self._known_pauses)
 
     def check(self) -> bool:
         """Print what has changed, and return whether the kind is paused."""
@@ -38,14 +38,14 @@ class PauseNotice:
         try:
             pauses = self._client.get("/v1/dispatch", kind=self._kind)["pauses"]
         except BetterComputeError:  # an older control plane, or one that restarts: the wait goes on
-            return bool(self._known)
+            return bool(self._known_pauses)
         current = {(pause["kind"], pause["paused_at"]): pause for pause in pauses}
         for key, pause in current.items():
-            if key not in self._known:
+            if key not in self._known_pauses:
                 output.note(describe_pause(pause))
-        if self._known and not current:
+        if self._known_pauses and not current:
             output.note("dispatch is resumed")
-        self._known = set(current)
+        self._known_pauses = set(current)
         return bool(current)
 
 

@@ -99,8 +99,9 @@ def issue_gateway(
     wanted_names = san or current_names
     if not wanted_names:
         output.fail("--san is missing: give the name or address that nodes dial", code=output.EXIT_USAGE)
-    if not drop_advertised and not set(current_names) <= set(wanted_names):
-        # The new certificate would drop a name. Check in the database that no running gateway advertises it.
+    would_drop_names = not set(current_names) <= set(wanted_names)
+    if would_drop_names and not drop_advertised:
+        # Check in the database that no running gateway advertises a name that would be dropped.
         adopt_database_variables(config)
         output.run(
             lambda: refuse_dropping_advertised(

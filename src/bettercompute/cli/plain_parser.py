@@ -45,8 +45,8 @@ class PlainParser(argparse.ArgumentParser):
 
     def error(self, message: str) -> NoReturn:
         """Exit with a one-sentence usage error."""
-        for pattern, words in _REWORDED:
-            message = pattern.sub(words, message)
+        for pattern, replacement in _REWORDED:
+            message = pattern.sub(replacement, message)
         choice = _CHOICE.search(message)
         if choice is not None:
             names = choice[2].replace("'", "").split(", ")

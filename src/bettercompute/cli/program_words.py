@@ -34,8 +34,9 @@ class ProgramCommand(Command):
         if "-h" not in args[2:] or ctx.resilient_parsing:
             return False
         values, _, _ = self.make_parser(ctx).parse_args(list(args))
-        words = [values.get(param.name or "") for param in self.params if param.param_type_name == "argument"]
-        return "help" in values and any(words)
+        positionals = [values.get(param.name or "") for param in self.params if param.param_type_name == "argument"]
+        # "help" is absent if -h was the value of another option.
+        return "help" in values and any(positionals)
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
         """Return the usage with the program at its end."""

@@ -60,11 +60,12 @@ class WindowModes:
         """Scan a chunk of output. It may end in the middle of an escape sequence."""
         text = self._partial_sequence + bytes(output)
         for found in _MODES.finditer(text):
-            for mode in found[1].split(b";"):
+            modes, new_state = found.groups()
+            for mode in modes.split(b";"):
                 if mode in _AT_PROMPT:
                     normal_state, restore_sequence = _AT_PROMPT[mode]
                     self._changed.pop(mode, None)
-                    if found[2] != normal_state:
+                    if new_state != normal_state:
                         self._changed[mode] = restore_sequence
         # Keep the last escape sequence for the next call, in case this chunk ends in the middle of it.
         start = text.rfind(b"\x1b", max(0, len(text) - _SEQUENCE_BYTES_MAX))
@@ -83,7 +84,8 @@ class EscapeKeys:
     """Handles escapes at the start of a line, as ssh does: `~.` disconnects, and `~~` sends one `~`."""
 
     def __init__(self) -> None:
-        self._at_line_start, self._tilde_pending = True, False
+        self._at_line_start = True
+        self._tilde_pending = False
 
     def filter(self, data: bytes) -> bytes:
         """Return the typed bytes to send. Raises `UserDisconnected`."""
@@ -142,7 +144,7 @@ class RawTerminal:
 
     def _restore(self) -> None:
         # Ignore SIGTTOU, which stops a background process that changes its terminal.
-        before = signal.signal(signal.SIGTTOU, signal.SIG_IGN)
+        previous_handler = signal.signal(signal.SIGTTOU, signal.SIG_IGN)
         try:
             termios.tcsetattr(self._keyboard, termios.TCSANOW, self._saved)
             restoring = self.modes.restoring() + (b"\n" if self.cut_off else b"")
@@ -151,7 +153,7 @@ class RawTerminal:
         except OSError, termios.error:
             pass  # the terminal has gone
         finally:
-            signal.signal(signal.SIGTTOU, before)
+            signal.signal(signal.SIGTTOU, previous_handler)
 
     def _end(self, number: int, _frame: FrameType | None) -> None:
         self._restore()

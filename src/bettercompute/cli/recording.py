@@ -96,7 +96,8 @@ def render_recording(
 ) -> str:
     """Return the text of a recording. `names` are those of the checked nodes, `others` of customers and hosts."""
     anonymizer = Anonymizer(secrets.token_bytes(32))
-    for identifier in (*names, *(value for part in parts for value in (part["node"], *part["identifiers"]))):
+    recorded_identifiers = [value for part in parts for value in (part["node"], *part["identifiers"])]
+    for identifier in (*names, *recorded_identifiers):
         anonymizer.add(identifier)
     anonymizer.learn([parts, verdicts])
     anonymized_parts = [
@@ -120,32 +121,34 @@ def format_json(value: Any, indent: str = "") -> str:
 
     Only the outermost value has an empty `indent`, and only it ends with a newline.
     """
-    text, inner = json.dumps(value), f"{indent} "
+    text = json.dumps(value)
+    inner_indent = f"{indent} "
     is_long = len(text) > _LINE_CHARACTERS_MAX
     if isinstance(value, dict) and is_long:
-        lines = [f"{inner}{json.dumps(key)}: {format_json(item, inner)}" for key, item in value.items()]
+        lines = [f"{inner_indent}{json.dumps(key)}: {format_json(item, inner_indent)}" for key, item in value.items()]
         text = "{\n" + ",\n".join(lines) + f"\n{indent}}}"
     elif isinstance(value, list) and len(value) == 1:
         # The only item shares the lines of the brackets. Its indent must not be empty, as it is not the outermost.
         text = f"[{format_json(value[0], indent or ' ')}]"
     elif isinstance(value, list) and is_long:
-        lines = [inner + format_json(item, inner) for item in value]
+        lines = [inner_indent + format_json(item, inner_indent) for item in value]
         text = "[\n" + ",\n".join(lines) + f"\n{indent}]"
     return text if indent else f"{text}\n"
 
 
-def _anonymize_messages(value: Any, anonymizer: Anonymizer, name: str = "") -> Any:
-    """Anonymize the strings under the keys `message` and `summary`, at any depth. `name` is the key of `value`."""
+def _anonymize_messages(value: Any, anonymizer: Anonymizer, parent_key: str = "") -> Any:
+    """Anonymize the strings under the keys `message` and `summary`, at any depth."""
     if isinstance(value, dict):
         return {key: _anonymize_messages(item, anonymizer, key) for key, item in value.items()}
     if isinstance(value, list):
-        return [_anonymize_messages(item, anonymizer, name) for item in value]
-    return anonymizer.known(value) if isinstance(value, str) and name in {"message", "summary"} else value
+        return [_anonymize_messages(item, anonymizer, parent_key) for item in value]
+    return anonymizer.known(value) if isinstance(value, str) and parent_key in {"message", "summary"} else value
 
 
 def unpack_recordings(commands: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
     """Unpack the commands' recordings, and report the missing ones."""
-    parts, free_bytes = [], _UNPACKED_BYTES_MAX
+    parts = []
+    free_bytes = _UNPACKED_BYTES_MAX
     for command in commands:
         node, result = command["node_id"], command.get("result") or {}
         # The result of a BMC command has its recording inside `contact`.

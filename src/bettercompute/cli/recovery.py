@@ -47,8 +47,7 @@ def resume(
     """Resume work that was unfinished when the backup was made. For a rollout, use `rollouts resume`."""
     if kind == "rollout":
         raise typer.BadParameter("a rollout goes on with `better-compute rollouts resume ID`")
-    # Exactly one of the two must be given.
-    if every == bool(work_id):
+    if (every and work_id) or not (every or work_id):
         raise typer.BadParameter("give either an id from `better-compute recovery list`, or --all")
     body = {"kind": kind, "id": work_id}
     answer = output.run(lambda: ApiClient.from_environment(api).post("/v1/recovery/resume", body))

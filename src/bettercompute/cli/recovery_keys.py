@@ -18,7 +18,7 @@ __all__: list[str] = []
 
 
 def parse_public_key(text: str) -> str:
-    """Return the key in a text, which may be the whole line that `age-keygen` prints."""
+    """Return the key in a text, such as the whole line that `age-keygen` prints, or the text if it has no key."""
     if "SECRET-KEY" in text.upper():
         raise typer.BadParameter(
             "--recovery-key has the secret key, which must stay offline: give the public one, age1..."

@@ -17,14 +17,14 @@ __all__: list[str] = []
 
 def print_restored(restored: RestoreResult, config: Path | None, *, json: bool, is_latest: bool = False) -> None:
     """Print the result of a restore. `is_latest` means that a continuous backup was replayed to its end."""
-    old_keys = restored.replaced_keys
+    old_key_folder = restored.replaced_keys
     if previous := restored.replaced_database:
         output.note(f"the previous database is in {previous}: delete it when you are sure of this restore")
-    # `lost` lists the key files that the database needs but the backup lacks.
-    if restored.lost:
+    if missing_key_files := restored.lost:
+        source = f"{old_key_folder} or an older backup" if old_key_folder else "an older backup"
         output.note(
-            f"warning: the backup lacks {', '.join(restored.lost)}, which the database needs: copy them into the key "
-            f"folder from {f'{old_keys} or ' if old_keys else ''}an older backup, as with `tar -xf FILE pki/NAME`"
+            f"warning: the backup lacks {', '.join(missing_key_files)}, which the database needs: copy them into the "
+            f"key folder from {source}, as with `tar -xf FILE pki/NAME`"
         )
     if json:
         output.print_json(
@@ -32,7 +32,7 @@ def print_restored(restored: RestoreResult, config: Path | None, *, json: bool, 
                 "made_at": restored.made_at,
                 "release": restored.release,
                 "keys": list(restored.keys),
-                "replaced_keys": old_keys and str(old_keys),
+                "replaced_keys": str(old_key_folder) if old_key_folder else None,
                 "database": restored.database,
                 "waiting": dict(restored.waiting),
                 **({"history": restored.history} if restored.history else {}),
@@ -42,8 +42,8 @@ def print_restored(restored: RestoreResult, config: Path | None, *, json: bool, 
     output.console.print(
         f"restored {restored.database} and {len(restored.keys)} key files as of {restored.made_at}", markup=False
     )
-    if old_keys is not None:
-        output.note(f"the previous keys are in {old_keys}")
+    if old_key_folder is not None:
+        output.note(f"the previous keys are in {old_key_folder}")
     if is_latest:
         output.note("changes after that time may be lost; sales resume by themselves when the hosts have reported")
         _note_next(config)

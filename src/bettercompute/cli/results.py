@@ -34,8 +34,8 @@ Result = Mapping[str, Any]
 def print_outcome(commands: Sequence[dict[str, Any]]) -> None:
     """Print the results, then how many nodes succeeded, then the nodes that failed."""
     ordered = sorted(commands, key=lambda item: str(item["node_id"]))
-    unread = sum(command["state"] == "succeeded" and "result" not in command for command in ordered)
-    print_results([command for command in ordered if command.get("result")], unread=unread)
+    not_downloaded = sum(command["state"] == "succeeded" and "result" not in command for command in ordered)
+    print_results([command for command in ordered if command.get("result")], unread=not_downloaded)
     failed = [command for command in ordered if command["state"] != "succeeded"]
     if commands:  # a rollout's nodes can fail before they get a command
         output.console.print(f"{len(commands) - len(failed)} of {len(commands)} succeeded", markup=False)
@@ -83,9 +83,10 @@ def print_result(kind: str, result: Result) -> None:
         output.console.print_json(data=result)
         return
     output.console.print(f"  {output.one_line(describe_result(kind, result))}", markup=False)
-    for row in _gpu_rows(result) if kind == "diag.nvml" else ():
-        named = zip(_GPU_FACTS, row, strict=True)
-        output.console.print("  " + ", ".join(f"{name} {value}".strip() for name, value in named if value != ""))
+    if kind == "diag.nvml":
+        for row in _gpu_rows(result):
+            labelled = [f"{label} {value}" for label, value in zip(_GPU_LABELS, row, strict=True) if value != ""]
+            output.console.print("  " + ", ".join(text.strip() for text in labelled))
     output.note("  details: --json")
 
 
@@ -217,7 +218,7 @@ _GPU_COLUMNS: Final = (
     "pci",
 )
 # The labels for the values of `_gpu_rows` when they are printed on one line. Empty: no label.
-_GPU_FACTS: Final = ("GPU", "", "", "busy", "memory", "power", "errors:", "driver", "", "")
+_GPU_LABELS: Final = ("GPU", "", "", "busy", "memory", "power", "errors:", "driver", "", "")
 _GPU_ORDER: Final = ("node", "gpu", "temp", "busy", "memory", "power", "errors", "name", "driver")
 
 

@@ -88,7 +88,7 @@ class RolloutWatch:
             else:
                 self._show_updates(self._changed_nodes(before) if changed else [], progress)
             self._report_changes(before)
-            if changed and not self._has_stopped():
+            if changed and not self._has_stopped():  # pause, so that a large rollout is polled less often
                 time.sleep(min(self.rollout["nodes"]["total"] / POLLED_NODES_PER_S, _seconds_until(until)))
 
     def _has_stopped(self) -> bool:
@@ -138,12 +138,13 @@ class RolloutWatch:
 
     def _show_steps(self) -> None:
         """Print the steps that have changed. They are polled, because a new step does not change the revision."""
-        before, self._steps = self._steps, {}
+        printed_steps = self._steps
+        self._steps = {}
         names_by_step: dict[str, list[str]] = {}
         for node in self._nodes(state="running"):
             step = ": ".join(filter(None, (describe_step(node), node["message"])))
             self._steps[node["node_id"]] = step
-            if step and step != before.get(node["node_id"]):
+            if step and step != printed_steps.get(node["node_id"]):
                 names_by_step.setdefault(step, []).append(node["node_id"])
         for step, names in names_by_step.items():
             output.note(output.one_line(f"{fold(names)}: {step}"))
@@ -165,8 +166,8 @@ class RolloutWatch:
         if error and error != self._reported_error:
             output.note(output.one_line(f"the rollout's next step keeps failing, and is retried: {error}"))
         self._reported_error = error
-        waits = rollout["waits_for"] in {"nodes", "canaries"} and not rollout["nodes"]["running"]
-        if waits and rollout["nodes"]["waiting"] and not self._reported_waiting and not has_caught_up(rollout):
+        is_stalled = rollout["waits_for"] in {"nodes", "canaries"} and not rollout["nodes"]["running"]
+        if is_stalled and rollout["nodes"]["waiting"] and not self._reported_waiting and not has_caught_up(rollout):
             self._reported_waiting = True
             output.note(
                 f"waiting for {output.pluralize(rollout['nodes']['waiting'], 'node')}; `better-compute rollouts nodes "
@@ -297,7 +298,7 @@ def read_outcome(client: ApiClient, rollout: dict[str, Any], *, successes: bool 
 
 
 # The text for each `boot_step`, which is what a booting machine last fetched from its site agent (its boot server).
-_FETCHED: Final = {
+_BOOT_STEP_TEXTS: Final = {
     "dhcp": "got an IP address",
     "script": "loaded the boot script",
     "kernel": "loaded the kernel",
@@ -308,12 +309,12 @@ _FETCHED: Final = {
 
 def describe_step(machine: dict[str, Any]) -> str:
     """Return a machine's step, and while it boots what it fetched last from its site agent."""
-    step, fetched = machine.get("step") or "", machine.get("boot_step")
-    if not fetched or step not in {"boot", ""}:
+    step = machine.get("step") or ""
+    boot_step = machine.get("boot_step")
+    if not boot_step or step not in {"boot", ""}:
         return step
-    return f"boot, {_FETCHED.get(fetched, fetched)}" + (
-        f" (boot {machine['boots']})" if machine.get("boots", 0) > 1 else ""
-    )
+    attempt = f" (boot {machine['boots']})" if machine.get("boots", 0) > 1 else ""
+    return f"boot, {_BOOT_STEP_TEXTS.get(boot_step, boot_step)}{attempt}"
 
 
 def resume_hint(rollout: dict[str, Any]) -> str:

@@ -75,7 +75,7 @@ def list_rollouts(
                 item["rollout_id"],
                 _describe_change(item),
                 item["state"],
-                f"{_done(item)}/{item['nodes']['total']}",
+                f"{_done_count(item)}/{item['nodes']['total']}",
                 item["nodes"]["failed"],
                 item["created_at"],
                 item["created_by"],
@@ -99,7 +99,7 @@ def show(rollout: Rollout, api: Api = None, json: Json = False) -> None:
     if json:
         output.print_json(status)
         return
-    _print(client, status)
+    _print_status(client, status)
     _print_reasons(client, status, state="failed", style="red")
 
 
@@ -144,7 +144,7 @@ def watch(rollout: Rollout, api: Api = None, json: Json = False) -> None:
 @app.command()
 def pause(rollout: Rollout, api: Api = None, json: Json = False) -> None:
     """Start no more nodes until the rollout is resumed. Work in progress continues."""
-    _change(rollout, "pause", {}, api=api, json=json)
+    _send_action(rollout, "pause", {}, api=api, json=json)
 
 
 @app.command()
@@ -166,13 +166,13 @@ def resume(
     """
     limits = {"max_concurrency": max_concurrency, "max_failures": max_failures}
     body = {"retry_failed": retry_failed} | {name: text for name, text in limits.items() if text is not None}
-    _change(rollout, "resume", body, api=api, json=json)
+    _send_action(rollout, "resume", body, api=api, json=json)
 
 
 @app.command()
 def cancel(rollout: Rollout, api: Api = None, json: Json = False) -> None:
     """Stop the rollout permanently. Work in progress continues; `commands cancel --batch` ends that, too."""
-    _change(rollout, "cancel", {}, api=api, json=json)
+    _send_action(rollout, "cancel", {}, api=api, json=json)
 
 
 @app.command()
@@ -183,7 +183,7 @@ def exclude(
     json: Json = False,
 ) -> None:
     """Take a node out of a rollout. It is skipped if it waits, not retried if it failed, and no longer watched."""
-    _change(rollout, "exclude", {"node_id": node}, api=api, json=json)
+    _send_action(rollout, "exclude", {"node_id": node}, api=api, json=json)
 
 
 @app.command()
@@ -331,13 +331,13 @@ def _begin(change: dict[str, Any], run_options: RunOptions, *, detach: bool, api
         output.console.print(rollout["rollout_id"], markup=False)
 
 
-def _change(rollout: str, action: str, body: dict[str, Any], *, api: str | None, json: bool) -> None:
+def _send_action(rollout: str, action: str, body: dict[str, Any], *, api: str | None, json: bool) -> None:
     client = output.run(lambda: ApiClient.from_environment(api))
     status = output.run(lambda: client.post(path_of("rollouts", rollout, action), body))
     if json:
         output.print_json(status)
     else:
-        _print(client, status)
+        _print_status(client, status)
         if status["state"] == "running":
             output.note(f"to follow it: better-compute rollouts watch {status['rollout_id']}")
 
@@ -351,7 +351,7 @@ def finish(client: ApiClient, rollout: dict[str, Any], *, json: bool) -> None:
     if json:
         output.print_json(rollout | {"machines": list(machines)} if is_for_machines else rollout)
     else:
-        _print(client, rollout)
+        _print_status(client, rollout)
         _print_differences(machines)
         _print_reasons(client, rollout, state="skipped", style="yellow")
         _print_reasons(client, rollout, state="failed", style="red")
@@ -359,8 +359,8 @@ def finish(client: ApiClient, rollout: dict[str, Any], *, json: bool) -> None:
     has_succeeded = rollout["state"] == "succeeded" or (not rollout["nodes"]["failed"] and has_caught_up(rollout))
     if not has_succeeded:
         raise typer.Exit(output.EXIT_FAILED)
-    # Only an upgrade has a `version`.
-    if rollout["version"] and rollout["nodes"]["skipped"]:
+    is_upgrade = bool(rollout["version"])
+    if is_upgrade and rollout["nodes"]["skipped"]:
         skipped = output.each(client.pages(f"{path_of('rollouts', rollout['rollout_id'])}/nodes", state="skipped"))
         # Fail for nodes that cannot upgrade, but not for pinned ones, which the operator holds back on purpose.
         if unable := [node["node_id"] for node in skipped if node["reason"].endswith("unsupported")]:
@@ -384,7 +384,7 @@ def _print_reasons(client: ApiClient, rollout: dict[str, Any], *, state: str, st
         output.console.print(output.one_line(f"{fold(names)}: {why}"), style=style, markup=False)
 
 
-def _print(client: ApiClient, rollout: dict[str, Any]) -> None:
+def _print_status(client: ApiClient, rollout: dict[str, Any]) -> None:
     output.console.print(output.one_line(_headline(rollout)), markup=False)
     if rollout["state"] not in FINAL_STATES:
         output.console.print(output.one_line(_describe_next(client, rollout)), markup=False)
@@ -458,9 +458,8 @@ def _describe_halt(rollout: dict[str, Any]) -> str:
 
 def _running_nodes(client: ApiClient, rollout_id: str) -> str:
     path = f"{path_of('rollouts', rollout_id)}/nodes"
-    running = [
-        node["node_id"] for node in output.run(lambda: client.get(path, state="running", limit=NAMED_MAX + 1))["items"]
-    ]
+    page = output.run(lambda: client.get(path, state="running", limit=NAMED_MAX + 1))
+    running = [node["node_id"] for node in page["items"]]
     return " or ".join(running) if 0 < len(running) <= NAMED_MAX else "one of the running nodes"
 
 
@@ -480,7 +479,7 @@ def _describe_change(rollout: dict[str, Any]) -> str:
     return str(rollout["kind"]) or f"spec {', '.join(rollout['sections'])}{following}"
 
 
-def _done(rollout: dict[str, Any]) -> int:
+def _done_count(rollout: dict[str, Any]) -> int:
     return int(rollout["nodes"]["succeeded"] + rollout["nodes"]["skipped"])
 
 

@@ -122,14 +122,14 @@ def trust_version(
         output.print_json({**trust, "nodes": nodes})
         return
     # Each item of `holders` counts the nodes that have one version of the trust bundle.
-    up_to_date = [holders for holders in trust["holders"] if holders["version"] >= trust["version"]]
+    up_to_date_count = sum(holders["nodes"] for holders in trust["holders"] if holders["version"] >= trust["version"])
+    node_count = sum(holders["nodes"] for holders in trust["holders"])
     output.print_facts(
         {
             "version": trust["version"],
             "published": dated(trust["published_at"]),
             "size": f"{trust['bundle_bytes']} bytes",
-            "held by": f"{sum(holders['nodes'] for holders in up_to_date)} of "
-            f"{sum(holders['nodes'] for holders in trust['holders'])} nodes",
+            "held by": f"{up_to_date_count} of {node_count} nodes",
             "approver set": f"epoch {trust['approver_set_epoch']}" if trust["approver_set_epoch"] else "none",
         }
     )
@@ -174,8 +174,8 @@ def _rotate(
     purpose = Purpose(name)
     client = output.run(lambda: ApiClient.from_environment(api))
     rotated = output.run(lambda: run_stage(client, folder, purpose, stage, excepted=excepted or ()))
-    if aside := ", ".join(rotation_files.files_set_aside(folder)):
-        output.note(f"warning: other keys were in the way, and are now {aside}: delete them when the rotation is over")
+    if moved := ", ".join(rotation_files.files_set_aside(folder)):
+        output.note(f"warning: other keys were in the way, and are now {moved}: delete them when the rotation is over")
     if json:
         output.print_json(rotated)
         return

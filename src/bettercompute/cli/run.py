@@ -185,10 +185,10 @@ def run(
 def request_body(run_options: RunOptions) -> dict[str, Any]:
     """Return the request body for a run, without kind and payload. Exits with an error for an invalid option."""
     try:
-        node = [name for text in run_options.node or () for name in node_names.unfold(text)]
+        nodes = [name for text in run_options.node or () for name in node_names.unfold(text)]
     except ValueError as error:
         output.fail(str(error), code=output.EXIT_USAGE)
-    if [bool(node), run_options.selector is not None, run_options.all_nodes].count(True) != 1:
+    if [bool(nodes), run_options.selector is not None, run_options.all_nodes].count(True) != 1:
         output.fail(
             "name the nodes: --node ID (may be repeated), --selector LABELS or --all; one of the three",
             code=output.EXIT_USAGE,
@@ -212,8 +212,8 @@ def request_body(run_options: RunOptions) -> dict[str, Any]:
         body["unbatched"] = True
     if run_options.all_nodes:
         return body | {"all": True}
-    if node:
-        return body | {"nodes": node}
+    if nodes:
+        return body | {"nodes": nodes}
     return body | {"selector": run_options.selector}
 
 
@@ -235,7 +235,8 @@ def begin(
     is_one_node = len(body.get("nodes", ())) == 1
     # Do not list the affected customers for a script: most scripts disturb nobody, and stderr is for their output.
     lists_affected = not body["kind"].startswith("script.")
-    if (lists_affected or not is_one_node) and confirmation.should_prompt(yes=run_options.yes):
+    may_need_prompt = lists_affected or not is_one_node  # only a script on one node never does
+    if may_need_prompt and confirmation.should_prompt(yes=run_options.yes):
         preview = _preview(client, body, run_options)
         confirmed = _confirm(preview, run_options, is_one_node=is_one_node)
         if confirmed:
@@ -368,8 +369,8 @@ def _if_rollouts_supported(request: Callable[[], dict[str, Any]]) -> dict[str, A
 
 def _announce_rollout(client: ApiClient, rollout: dict[str, Any], run_options: RunOptions) -> StartedRun | None:
     if rollout["approvals_required"]:
-        left = datetime.fromisoformat(rollout["not_after"]) - datetime.fromisoformat(rollout["created_at"])
-        within = format_duration(round(left.total_seconds()) * 1000)
+        lifetime = datetime.fromisoformat(rollout["not_after"]) - datetime.fromisoformat(rollout["created_at"])
+        within = format_duration(round(lifetime.total_seconds()) * 1000)
         output.note(_approval_sentence(rollout | {"batch_id": rollout["rollout_id"]}, not_after=within))
     if not run_options.detach:
         state = Run(kind=rollout["kind"], batch_id=rollout["rollout_id"], size=rollout["nodes"]["total"])
@@ -554,7 +555,8 @@ def proceed(
             interval_ms = LIVE_WAIT_MS
         else:
             interval_ms = wait_ms
-        path, poll_ms = path_of("batches", state.batch_id), max(0, min(interval_ms, int(left_s * 1000)))
+        path = path_of("batches", state.batch_id)
+        poll_ms = max(0, min(interval_ms, int(left_s * 1000)))
         batch = retry_unavailable(
             partial(client.get, path, wait_ms=poll_ms, since=state.cursor, size=state.size), until=state.gives_up_at
         )
@@ -621,7 +623,8 @@ def _approval_sentence(batch: dict[str, Any], *, not_after: str) -> str:
 
 
 def _print_preview(preview: dict[str, Any], run_options: RunOptions) -> None:
-    occupancy_by_node, skipped = preview.get("occupancy", {}), _skipped(preview, run_options)
+    occupancy_by_node = preview.get("occupancy", {})
+    skipped = _skipped(preview, run_options)
     if run_options.json:
         for node in preview["nodes"]:
             occupancy = occupancy_by_node.get(node["node_id"])
@@ -648,7 +651,8 @@ def _print_drains(client: ApiClient, preview: dict[str, Any], run_options: RunOp
     """Print how each host would be drained right now. Exits with 1 if a VM cannot be migrated."""
     from bettercompute.cli.drain_plans import print_forecast
 
-    occupancy_by_node, is_stuck = preview.get("occupancy", {}), False
+    occupancy_by_node = preview.get("occupancy", {})
+    has_unmovable_vm = False
     if not run_options.json:
         _print_preview(_without(preview, "affects"), run_options)
     for node in preview["nodes"]:
@@ -657,7 +661,7 @@ def _print_drains(client: ApiClient, preview: dict[str, Any], run_options: RunOp
             request = {"node_id": node["node_id"], "live": True, "leave_stopped": True, "dry_run": True}
             drain = output.run(partial(client.post, "/v1/capacity/drain", request))
             # `node_id` is the VM's destination host. None means that the VM cannot be migrated.
-            is_stuck |= any(guest["node_id"] is None for guest in drain["instances"])
+            has_unmovable_vm |= any(instance["node_id"] is None for instance in drain["instances"])
         if run_options.json:
             output.print_json(node | {"drain": drain})
         elif drain is not None:
@@ -665,7 +669,7 @@ def _print_drains(client: ApiClient, preview: dict[str, Any], run_options: RunOp
             print_forecast(drain)
     if run_options.max_concurrency not in (None, "1"):
         output.note("each host was judged alone: those that are drained at once cannot take each other's guests")
-    if is_stuck:
+    if has_unmovable_vm:
         raise typer.Exit(output.EXIT_FAILED)
 
 

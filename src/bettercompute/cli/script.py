@@ -191,7 +191,7 @@ def script(
             return
         if started.rollout is not None:
             raise typer.Exit(_follow_rollout(started.client, started.rollout, folder, json=json))
-        follower = _RunFollower(started, folder, waits=bool(not_after or not_before))
+        follower = _RunFollower(started, folder, has_schedule=bool(not_after or not_before))
         code = follower.print_one(json=json) if one_node else follower.print_all(json=json)
     except typer.Exit as end:
         # With one node, all other exit codes belong to the remote program, so the CLI's own failures become 255.
@@ -229,7 +229,8 @@ def _slowest_transfer_s(payload: dict[str, Any]) -> int:
 
 def _follow_rollout(client: ApiClient, rollout: dict[str, Any], folder: OutputFolder | None, *, json: bool) -> int:
     """Wait for the programs of a rollout, print a report, and return the exit code. Ctrl-C ends them."""
-    watch, interrupted = RolloutWatch(client, rollout), False
+    watch = RolloutWatch(client, rollout)
+    interrupted = False
     batch_id = rollout["rollout_id"]
 
     def follow() -> RolloutOutcome:
@@ -265,7 +266,8 @@ def _report(
     client: ApiClient, results: BatchResults, report: Report, folder: OutputFolder | None, *, json: bool
 ) -> None:
     """Print what the programs wrote and how they ended."""
-    commands = output.each(output.run(results.whole if json or folder is not None else results.for_report))
+    read_commands = results.whole if json or folder is not None else results.for_report
+    commands = output.each(output.run(read_commands))
     while chunk := list(islice(commands, FOLLOWED_MAX)):
         chunk = list(output.each(with_live_output(client, chunk)))
         problems = {} if folder is None else folder.save(chunk)
@@ -284,19 +286,18 @@ def _report(
 class _RunFollower:
     """Waits for the programs of a run, and prints how they ended."""
 
-    def __init__(self, started: StartedRun, folder: OutputFolder | None, *, waits: bool) -> None:
-        """`waits` is true if the user gave --not-before or --not-after."""
+    def __init__(self, started: StartedRun, folder: OutputFolder | None, *, has_schedule: bool) -> None:
         self._started = started
         self._folder = folder
         self._client = started.client
         self._state = started.state
-        self._expects_delay = waits or started.state.needs_approval
+        self._expects_delay = has_schedule or started.state.needs_approval
         """Whether commands are expected to wait (for nodes, a start time or approval). If so, none is skipped."""
         self._skip_reasons: dict[str, str] = {}
         """By command id: why a command was cancelled before it began."""
         self._last_result_at = time.monotonic()
         self._interrupted = False
-        self._skips_after_s = BEGINS_WITHIN_S
+        self._next_check_after_s = BEGINS_WITHIN_S
         """After this many seconds without a result, look for commands that have not begun."""
         self._listed_stragglers = False
 
@@ -312,7 +313,7 @@ class _RunFollower:
         failure = describe_failure(command, left_out=self._skip_reasons)
         if live is None or not live.has_printed:
             [command] = output.run(lambda: list(with_live_output(self._client, [command])))
-        is_output_complete = output.run(lambda: self._deliver(command, live, json=json))
+        is_output_complete = output.run(lambda: self._save_or_print_output(command, live, json=json))
         if not json:
             if note := left_running_note(command):
                 output.note(output.one_line(f"{command['node_id']}: {note}"))
@@ -328,7 +329,7 @@ class _RunFollower:
             return EXIT_NOT_RUN
         return code
 
-    def _deliver(self, command: dict[str, Any], live: LiveStreams | None, *, json: bool) -> bool:
+    def _save_or_print_output(self, command: dict[str, Any], live: LiveStreams | None, *, json: bool) -> bool:
         """Save or print the output of the only node. Return False if a file or a pipe got only a part of it."""
         if json:
             output.print_json(_json(command))
@@ -343,7 +344,7 @@ class _RunFollower:
             if live.has_gaps and has_streams(command):
                 output.note(f"the whole output: better-compute commands output {command['id']}")
             return True
-        if not has_streams(command):
+        if not has_streams(command):  # the node has not reported stdout and stderr, so there is only live output
             print_streams(command)
             return False
         return print_whole(self._client, command, waits_for_node=True)
@@ -351,7 +352,8 @@ class _RunFollower:
     def print_all(self, *, json: bool) -> int:
         """Follow the programs of many nodes, print a report, and return the exit code."""
         self._follow(live=None, quiet=json)
-        state, report = self._state, Report(self._skip_reasons)
+        state = self._state
+        report = Report(self._skip_reasons)
         _report(self._client, self._started.results(), report, self._folder, json=json)
         report_unstarted(self._client, state)
         if self._interrupted:
@@ -368,7 +370,7 @@ class _RunFollower:
 
                 def progress(node_id: str, state: str) -> None:
                     self._last_result_at = time.monotonic()
-                    self._skips_after_s = BEGINS_WITHIN_S
+                    self._next_check_after_s = BEGINS_WITHIN_S
                     bar(node_id, state)
 
                 wait_for_results = partial(proceed, live=live, progress=progress, wait_ms=NEWS_WAIT_MS)
@@ -404,7 +406,7 @@ class _RunFollower:
         if self._state.paused:  # dispatch is paused, so the silence is not the nodes' fault
             self._last_result_at = time.monotonic()
         silent_s = time.monotonic() - self._last_result_at
-        if silent_s >= self._skips_after_s and not self._expects_delay:
+        if silent_s >= self._next_check_after_s and not self._expects_delay:
             self._skip_or_postpone(silent_s)
         is_partly_done = 0 < len(self._state.waiting) < self._state.total
         if silent_s >= STRAGGLERS_AFTER_S and is_partly_done and not self._listed_stragglers:
@@ -418,16 +420,16 @@ class _RunFollower:
         """
         slow_node = self._slow_node() if silent_s < _SENT_BEGINS_WITHIN_S else ""
         if not slow_node:
-            self._skips_after_s = math.inf  # do not look again before the next result
+            self._next_check_after_s = math.inf  # do not look again before the next result
             self._skip_unstarted()
             return
-        is_first_postponement = self._skips_after_s == BEGINS_WITHIN_S
+        is_first_postponement = self._next_check_after_s == BEGINS_WITHIN_S
         if is_first_postponement:
             output.note(f"{slow_node} has not answered yet: waiting while it is connected; Ctrl-C cancels")
-        self._skips_after_s = silent_s + BEGINS_WITHIN_S
+        self._next_check_after_s = silent_s + BEGINS_WITHIN_S
 
     def _slow_node(self) -> str:
-        """Return a connected node that has not answered the command that it was sent, if there is one."""
+        """Return a connected node that has not answered the command that it was sent, or an empty string."""
         sent = self._client.pages("/v1/commands", batch_id=self._state.batch_id, state="dispatched")
         waited_for = (self._state.waiting[command["id"]] for command in sent if command["id"] in self._state.waiting)
         for node_id in islice(waited_for, EXPLAINED_MAX):

@@ -97,7 +97,7 @@ def print_streams(command: Mapping[str, Any]) -> None:
     for name, stream in (("stdout", sys.stdout), ("stderr", sys.stderr)):
         captured = stream_of(command, name)
         if captured.dropped_bytes:
-            _note_dropped(captured.dropped_bytes, what=f"{name} ")
+            _note_dropped(captured.dropped_bytes, stream_name=name)
         write_bytes(captured.data, stream)
 
 
@@ -108,9 +108,9 @@ def write_bytes(data: bytes, stream: Any) -> None:
     stream.buffer.flush()
 
 
-def _note_dropped(dropped_bytes: int, *, what: str = "") -> None:
-    of_what = f"of {what}" if what else ""
-    output.note(f"[{describe_bytes(dropped_bytes)} {of_what}before this were dropped]")
+def _note_dropped(dropped_bytes: int, *, stream_name: str = "") -> None:
+    of_stream = f"of {stream_name} " if stream_name else ""
+    output.note(f"[{describe_bytes(dropped_bytes)} {of_stream}before this were dropped]")
 
 
 def with_live_output(client: ApiClient, commands: Sequence[dict[str, Any]]) -> Iterator[dict[str, Any]]:
@@ -123,6 +123,7 @@ def with_live_output(client: ApiClient, commands: Sequence[dict[str, Any]]) -> I
     while offsets:
         path = path_of("batches", commands[0]["batch_id"], "output")
         answer = client.get(path, command=[f"{command_id}:{offset}" for command_id, offset in offsets.items()])
+        # A command without further chunks has been read to its end.
         offsets = {item["id"]: item["next_offset"] for item in answer["items"] if item["pieces"]}
         for item in answer["items"]:
             for chunk in item["pieces"]:
@@ -140,7 +141,7 @@ def with_live_output(client: ApiClient, commands: Sequence[dict[str, Any]]) -> I
 
 
 class LiveStreams:
-    """Prints the output of one node while its program runs. stdout and stderr are merged, as on a terminal."""
+    """A `live_output.Live` that prints one node's output while its program runs, with stdout and stderr merged."""
 
     def __init__(self, client: ApiClient) -> None:
         self._client = client
@@ -233,6 +234,7 @@ class Report:
             self._nodes_by_problem.setdefault(problem, []).append(command["node_id"])
 
     def _count(self, command: Mapping[str, Any]) -> str:
+        """Record how a command ended, and return its failure text, which is empty for a success."""
         failure = describe_failure(command, left_out=self.left_out)
         self.total += 1
         self.answered += command["state"] in TERMINAL and command["id"] not in self.left_out
@@ -246,8 +248,9 @@ class Report:
         ordered = sorted(self._outputs.items(), key=_report_order)
         lines_max = max(LINES_MIN, LINES_MAX // max(1, len(ordered))) if output.on_terminal() else None
         for (failure, name, stream), node_ids in ordered:
-            words = ", ".join(part for part in (failure, "" if name == "stdout" else name) if part)
-            self._print_output(fold(node_ids) + (f" ({words})" if words else ""), name, stream, lines_max=lines_max)
+            remarks = ", ".join(part for part in (failure, "" if name == "stdout" else name) if part)
+            heading = fold(node_ids) + (f" ({remarks})" if remarks else "")
+            self._print_output(heading, name, stream, lines_max=lines_max)
         if self._shortened_batch_id:
             output.note(
                 f"the whole output: better-compute commands output --batch {self._shortened_batch_id} --out DIR"

@@ -67,11 +67,11 @@ def _oddity(value: bytes) -> str:
         text = value.decode()
     except UnicodeDecodeError:
         return "is not UTF-8, and its bytes are stored as they are; if it is text, save it as UTF-8"
-    has_several_lines = "\n" in text.rstrip("\r\n")
     has_several_lines_of_text = "\n" in text.strip()
     if has_several_lines_of_text:
         return f"has a Windows line ending, {fix}" if "\r\n" in text else ""
-    if has_several_lines:
+    has_blank_lines = "\n" in text.rstrip("\r\n")
+    if has_blank_lines:
         return "has blank lines beside its one line, which are stored too"
     if text.endswith(("\r", "\n")):
         return f"ends with a line break, {fix}"
@@ -85,7 +85,8 @@ def _from_pipe(data: bytes) -> bytes:
         converted = data
     # `echo` and editors end a password with a newline that is not part of it. A multi-line key keeps its last one.
     trimmed = converted.rstrip(b"\r\n")
-    value = converted if b"\n" in trimmed else trimmed
+    is_multiline = b"\n" in trimmed
+    value = converted if is_multiline else trimmed
     # Dropping the final line break alone needs no note.
     if value not in (data, data.rstrip(b"\r\n")):
         output.note(
@@ -102,7 +103,8 @@ def _from_terminal(name: str, *, limit_bytes: int) -> bytes:
     no_echo[3] &= ~(termios.ECHO | termios.ICANON)
     no_echo[6][termios.VMIN], no_echo[6][termios.VTIME] = 1, 0
     erase_key, kill_line_key, eof_key = (original[6][key] for key in (termios.VERASE, termios.VKILL, termios.VEOF))
-    typed, has_line_ended = b"", False
+    typed = b""
+    has_line_ended = False
     termios.tcsetattr(terminal, termios.TCSAFLUSH, no_echo)
     try:
         sys.stderr.write(f"value of {name}: ")
@@ -129,8 +131,9 @@ def _from_terminal(name: str, *, limit_bytes: int) -> bytes:
 
 def _edited(line: bytes, *, erase_key: bytes, kill_line_key: bytes) -> bytes:
     """Do the line editing that the terminal would have done: Ctrl-U discards the line, Backspace one character."""
+    after_last_kill = line.rpartition(kill_line_key)[2]
     letters: list[str] = []
-    for letter in line.rpartition(kill_line_key)[2].decode(sys.stdin.encoding, "surrogateescape"):
+    for letter in after_last_kill.decode(sys.stdin.encoding, "surrogateescape"):
         if letter in ("\b", erase_key.decode("latin-1")):
             del letters[-1:]
         else:

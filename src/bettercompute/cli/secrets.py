@@ -52,6 +52,7 @@ def set_secret(
             output.fail(f"--label {text}: write KEY=VALUE", code=output.EXIT_USAGE)
         labels[key.strip()] = value.strip()
     secret = read_value(name, file, limit_bytes=VALUE_BYTES_MAX)
+    # For the labels, None keeps the stored ones, and {} gives the secret to every node.
     body = {"value": base64.b64encode(secret).decode(), "labels": labels if labels or every_node else None}
     stored = output.run(lambda: ApiClient.from_environment(api).put(path, body))
     if json:

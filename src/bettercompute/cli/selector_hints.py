@@ -24,10 +24,10 @@ def post(client: ApiClient, path: str, body: dict[str, Any], *, idempotency_key:
         return client.post(path, body, idempotency_key=idempotency_key)
     except Refused as refusal:
         selector = body.get("selector")
-        likely = likely_label(client, selector) if selector and refusal.status == Status.NOT_FOUND else ""
-        if not likely:
+        typo_hint = likely_label(client, selector) if selector and refusal.status == Status.NOT_FOUND else ""
+        if not typo_hint:
             raise
-        raise Refused(f"{refusal.message}; {likely}", status=refusal.status, reason=refusal.reason) from None
+        raise Refused(f"{refusal.message}; {typo_hint}", status=refusal.status, reason=refusal.reason) from None
 
 
 def likely_label(client: ApiClient, selector: str) -> str:
@@ -39,7 +39,8 @@ def likely_label(client: ApiClient, selector: str) -> str:
     values_by_key: dict[str, set[str]] = {}
     for node in page["items"]:
         fields = {name: node[name] for name in selectors.NODE_FIELDS if name in node}
-        for key, value in [*fields.items(), *((label["key"], label["value"]) for label in node["labels"])]:
+        labels = [(label["key"], label["value"]) for label in node["labels"]]
+        for key, value in [*fields.items(), *labels]:
             values_by_key.setdefault(key, set()).add(value)
     for requirement in selectors.parse(selector):
         fleet_values = values_by_key.get(requirement.key, set())
@@ -56,8 +57,8 @@ def likely_label(client: ApiClient, selector: str) -> str:
         else:
             misspelt = requirement.key
             known, what = sorted(values_by_key), "labels"
-        # A sample cannot prove that a label does not exist. So give a hint only if this page is the whole fleet, or
-        # if a similar word exists.
-        if page["next"] is None or nearest(misspelt, known, near=SIMILARITY_MIN):
+        # A sample cannot prove that a label does not exist, so it gives a hint only if a similar word exists.
+        is_whole_fleet = page["next"] is None
+        if is_whole_fleet or nearest(misspelt, known, near=SIMILARITY_MIN):
             return hint(misspelt, known, what=what, near=SIMILARITY_MIN)
     return ""

@@ -34,7 +34,7 @@ def serve(
     output.run(lambda: _serve(config, role, log_level=log_level, check=check))
 
 
-def _serve(config_path: Path | None, names: list[str] | None, *, log_level: str, check: bool) -> None:
+def _serve(config_path: Path | None, role_names: list[str] | None, *, log_level: str, check: bool) -> None:
     import structlog
     import uvloop
 
@@ -51,10 +51,10 @@ def _serve(config_path: Path | None, names: list[str] | None, *, log_level: str,
 
     if log_level not in {"debug", "info", "warning", "error"}:
         output.fail(f"--log-level {log_level}: one of debug, info, warning, error", code=output.EXIT_USAGE)
-    unknown = sorted(set(names or ()) - {role.value for role in Role})
+    unknown = sorted(set(role_names or ()) - {role.value for role in Role})
     if unknown:
         output.fail(f"--role {unknown[0]}: one of {', '.join(role.value for role in Role)}", code=output.EXIT_USAGE)
-    roles = frozenset(Role(name) for name in names) if names else ALL_ROLES
+    roles = frozenset(Role(name) for name in role_names) if role_names else ALL_ROLES
     config = load(config_path)
     configure(level=log_level)
     if Role.API not in roles:
@@ -79,7 +79,8 @@ def _serve(config_path: Path | None, names: list[str] | None, *, log_level: str,
     structlog.get_logger("bettercompute.server").info("configuration", file=str(config_path or "none: using defaults"))
     interrupt_by_signals()
     with contextlib.ExitStack() as stack:
-        with SystemdNotifier(environment()).extending_start():  # it may recover, or be copied for a newer PostgreSQL
+        # Keep systemd from timing out: an embedded database may need crash recovery, or a copy for a newer PostgreSQL.
+        with SystemdNotifier(environment()).extending_start():
             dsn = stack.enter_context(database(config))
         if Role.GATEWAY in roles:
             config = with_gateway_port(config)
@@ -105,10 +106,10 @@ async def _run(config: ServerConfig, *, dsn: str, roles: frozenset[ServerRole], 
         tune_garbage_collector()
         SystemdNotifier(environment()).ready()
         if running.operator_token and sys.stderr.isatty():
-            token = shlex.quote(str(config.state_path.absolute() / OPERATOR_TOKEN_FILE))
+            token_file = shlex.quote(str(config.state_path.absolute() / OPERATOR_TOKEN_FILE))
             output.note(
                 "to use it, in another terminal:\n"
-                f"  export BETTER_COMPUTE_API={running.api_url} BETTER_COMPUTE_TOKEN=$(cat {token})\n"
+                f"  export BETTER_COMPUTE_API={running.api_url} BETTER_COMPUTE_TOKEN=$(cat {token_file})\n"
                 "  better-compute join-tokens create"
             )
         await stop.wait()

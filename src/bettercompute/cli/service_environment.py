@@ -44,6 +44,8 @@ def database_variables(text: str) -> dict[str, str]:
             # A backslash escapes only " \ ` $ in double quotes, any character in a bare value, none in single quotes.
             if double is not None:
                 variables[name] = re.sub(r'\\(["\\`$])', r"\1", double)
+            elif bare is not None:
+                variables[name] = re.sub(r"\\(.)", r"\1", bare)
             else:
-                variables[name] = single if bare is None else re.sub(r"\\(.)", r"\1", bare)
+                variables[name] = single
     return variables

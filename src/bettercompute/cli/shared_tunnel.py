@@ -62,12 +62,13 @@ class SharedTunnel:
         reason, message = await stream.ended
         if reason:
             self._report(Closed(reason=reason, message=message))
-        self._end_if_idle()
+        self._restart_idle_timer()
 
-    def _end_if_idle(self) -> None:
+    def _restart_idle_timer(self) -> None:
         if self._idle_timer is not None:
             self._idle_timer.cancel()
-        if self.usable and not self._multiplexer:  # the multiplexer has no open streams
+        has_open_streams = bool(self._multiplexer)
+        if self.usable and not has_open_streams:
             self._idle_timer = asyncio.get_running_loop().call_later(_IDLE_S, self._finish)
 
     def _finish(self) -> None:
@@ -84,7 +85,7 @@ class SharedTunnel:
                 self._refusal = tunnel
                 return
             self._opened_or_refused.set()
-            self._end_if_idle()
+            self._restart_idle_timer()
             try:
                 closed = await both_ways(self._receive(tunnel), self._send(tunnel))
             except BetterComputeError as error:

@@ -17,7 +17,7 @@ __all__: list[str] = []
 SITES: Final = {"node-3": "ams"}
 
 _CUSTOMER: Final = "example-studio"
-_TOKEN: Final = "demo-visitor"  # noqa: S105 - the token's name
+_TOKEN_NAME: Final = "demo-visitor"  # noqa: S105 - the token's name
 _GIB: Final = 1 << 30
 _LOGO: Final = """<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 32 32">
 <rect width="32" height="32" rx="8" fill="#4f46e5"/>
@@ -75,12 +75,13 @@ def create_sample_data(client: ApiClient) -> None:
 
 def customer_portal_link(client: ApiClient) -> str | None:
     """Return a link into the customer's portal. It carries an API token: a sign-in link works only once."""
-    if all(customer["name"] != _CUSTOMER for customer in client.pages("/v1/customers")):
+    if not any(customer["name"] == _CUSTOMER for customer in client.pages("/v1/customers")):
         return None
-    if any(token["name"] == _TOKEN and not token["revoked_at"] for token in client.get("/v1/api-tokens")):
-        client.delete(path_of("api-tokens", _TOKEN))
+    # A token's value is shown only when it is created, so the token of an earlier run must be replaced.
+    if any(token["name"] == _TOKEN_NAME and not token["revoked_at"] for token in client.get("/v1/api-tokens")):
+        client.delete(path_of("api-tokens", _TOKEN_NAME))
     created = client.post(
-        "/v1/api-tokens", {"name": _TOKEN, "role": "operator", "owner": _CUSTOMER, "self_service": True}
+        "/v1/api-tokens", {"name": _TOKEN_NAME, "role": "operator", "owner": _CUSTOMER, "self_service": True}
     )
     return f"{client.address}/portal/#token={created['token']}"
 

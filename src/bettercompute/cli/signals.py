@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 def interrupt_by_signals() -> None:
     """Make each stop signal act like Ctrl-C, so that cleanup runs."""
-    for number in _signals():
+    for number in _stop_signals():
         signal.signal(number, signal.default_int_handler)
 
 
@@ -23,12 +23,12 @@ def stop_event() -> asyncio.Event:
     import asyncio  # slow to import, and `run` and `script` do without it
 
     stop = asyncio.Event()
-    for number in _signals():
+    for number in _stop_signals():
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
     return stop
 
 
-def _signals() -> list[signal.Signals]:
+def _stop_signals() -> list[signal.Signals]:
     # Under nohup SIGHUP is ignored. Keep it that way.
     hangup = [] if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else [signal.SIGHUP]
     return [signal.SIGINT, signal.SIGTERM, *hangup]
@@ -40,8 +40,8 @@ def termination_interrupts() -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    previous_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         yield
     finally:
-        signal.signal(signal.SIGTERM, before)
+        signal.signal(signal.SIGTERM, previous_handler)

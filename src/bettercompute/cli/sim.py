@@ -94,7 +94,7 @@ def _herd(
     )
     if svg is not None:
         svg.touch()  # fail now if it cannot be written, not after minutes
-    with _server() as server, virtual_loop.interruptible():
+    with _temporary_postgres() as server, virtual_loop.interruptible():
         outcome = herds.run(settings, dsn=server.create_database())
     if svg is not None:
         svg.write_text(sim_charts.svg(outcome))
@@ -126,10 +126,10 @@ def run(
     json: Annotated[bool, typer.Option("--json", help="One JSON line for each seed.")] = False,
 ) -> None:
     """Run the simulator with seeded faults. A seed that breaks a rule fails and says how to repeat it."""
-    failed = output.run(lambda: _run(seed, scenario=scenario, json=json))
-    if failed:
-        seeds = ", ".join(str(number) for number in failed)
-        repeat = f"make sim SEED={failed[0]} SCENARIO={shlex.quote(scenario)}"
+    failed_seeds = output.run(lambda: _run(seed, scenario=scenario, json=json))
+    if failed_seeds:
+        seeds = ", ".join(str(number) for number in failed_seeds)
+        repeat = f"make sim SEED={failed_seeds[0]} SCENARIO={shlex.quote(scenario)}"
         output.fail(f"invariants were violated by seed {seeds} of {scenario}, at {_commit()}: `{repeat}`")
 
 
@@ -137,17 +137,18 @@ def _run(seed: str, *, scenario: str, json: bool) -> list[int]:
     from bettercompute.testing.sim import scenario as scenarios
     from bettercompute.testing.sim import simulation, virtual_loop
 
-    chosen, seeds = scenarios.load(scenario), _seeds(seed)
-    failed: list[int] = []
-    with _server() as server, virtual_loop.interruptible():
+    loaded_scenario = scenarios.load(scenario)
+    seeds = _seeds(seed)
+    failed_seeds: list[int] = []
+    with _temporary_postgres() as server, virtual_loop.interruptible():
         for number in seeds:
             dsn = server.create_database()
-            outcome = simulation.run(chosen, seed=number, dsn=dsn)
+            outcome = simulation.run(loaded_scenario, seed=number, dsn=dsn)
             server.drop_database(dsn)
             _show(outcome, json=json)
             if outcome.violations:
-                failed.append(number)
-    return failed
+                failed_seeds.append(number)
+    return failed_seeds
 
 
 def _show(outcome: Outcome, *, json: bool) -> None:
@@ -181,7 +182,7 @@ def _seeds(text: str) -> range:
 
 
 @contextlib.contextmanager
-def _server() -> Iterator[TestServer]:
+def _temporary_postgres() -> Iterator[TestServer]:
     from bettercompute.testing import postgres
 
     folder = Path(tempfile.mkdtemp(prefix="bc-sim-"))

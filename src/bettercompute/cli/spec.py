@@ -227,7 +227,8 @@ def _why_not_applied(status: dict[str, Any], generation: int, *, waited: str) ->
 
 
 def _print_result(result: dict[str, Any], changes: list[SpecChange]) -> None:
-    if not result["changed"] and result["generation"]:
+    has_spec = result["generation"] > 0
+    if has_spec and not result["changed"]:
         output.console.print(
             f"{result['node_id']}: nothing to change, generation {result['generation']} is identical", markup=False
         )
@@ -239,6 +240,7 @@ def _print_result(result: dict[str, Any], changes: list[SpecChange]) -> None:
 
 
 def _print_status(status: dict[str, Any]) -> None:
+    by_whom = f" by {status['issued_by']}" if status["issued_at"] and status["issued_by"] else ""
     output.print_facts(
         {
             "node": status["node_id"],
@@ -246,9 +248,7 @@ def _print_status(status: dict[str, Any]) -> None:
             "state": status["state"],
             "observed": status["observed_generation"],
             "applied": status["applied_generation"],
-            "set": f"{dated(status['issued_at'])}" + (f" by {status['issued_by']}" if status["issued_by"] else "")
-            if status["issued_at"]
-            else None,
+            "set": f"{dated(status['issued_at'])}{by_whom}" if status["issued_at"] else None,
             "why": status["why"],
         }
     )

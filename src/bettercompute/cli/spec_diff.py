@@ -32,7 +32,7 @@ def differences(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[Spe
 
 
 def _compare(path: str, before: object, after: object) -> list[SpecChange]:
-    if before == after and type(before) is type(after):
+    if before == after and type(before) is type(after):  # in Python, 1 == True
         return []
     if isinstance(before, Mapping) and isinstance(after, Mapping):
         names = sorted({*before, *after})

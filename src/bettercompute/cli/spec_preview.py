@@ -20,7 +20,7 @@ __all__ = ["print_preview", "warn_of_removals"]
 
 def print_preview(client: ApiClient, body: dict[str, Any], *, json: bool) -> None:
     """Print what the rollout request `body` would change, once for each group of nodes with the same change."""
-    preview = _read(client, body)
+    preview = _request_preview(client, body)
     if json:
         output.print_json(preview)
         return
@@ -38,7 +38,7 @@ def warn_of_removals(client: ApiClient, body: dict[str, Any]) -> None:
     if all("." in part for part in body["sections"]):
         return
     try:
-        _print_removals(_read(client, body), verb="removes")
+        _print_removals(_request_preview(client, body), verb="removes")
     except Refused as refusal:
         # NOT_FOUND has two causes, and both can be ignored: an older control plane has no previews, or a node is
         # unknown, which the rollout request will report.
@@ -46,7 +46,7 @@ def warn_of_removals(client: ApiClient, body: dict[str, Any]) -> None:
             raise
 
 
-def _read(client: ApiClient, body: dict[str, Any]) -> Any:
+def _request_preview(client: ApiClient, body: dict[str, Any]) -> Any:
     request = {name: value for name, value in body.items() if name in {"sections", "nodes", "selector", "all"}}
     return selector_hints.post(client, "/v1/specs/preview", request)
 

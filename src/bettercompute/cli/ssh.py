@@ -61,7 +61,7 @@ def run(options: argparse.Namespace) -> int:
         return 0
     if not options.words:
         raise refuse(Reason.BAD_REQUEST, "NODE is missing; `better-compute nodes list` shows them")
-    destination, *arguments = options.words
+    destination, *arguments = options.words  # `LightCommand` puts the positional arguments there
     node = destination.rpartition("@")[2].removesuffix(SUFFIX)
     if options.stdio:
         return asyncio.run(_connect(ApiClient.from_environment(options.api), node, SshRequest(why=options.why)))

@@ -95,7 +95,8 @@ def support_bundle(
     """
     now = datetime.now().astimezone()
     file = file or Path(f"better-compute-support-{now:%Y%m%d-%H%M%S}.tar.gz")
-    bundle, names = _Bundle(since=parse_past(since, now=now)), _named_nodes(node or [], selector)
+    bundle = _Bundle(since=parse_past(since, now=now))
+    names = _named_nodes(node or [], selector)
     output.run(lambda: _check_target(file, replace=replace))
     bundle.add_this_machine(config)
     with bundle.part("everything from the API"):
@@ -129,7 +130,8 @@ def _named_nodes(given: list[str], selector: str | None) -> list[str]:
 
 def _check_target(file: Path, *, replace: bool) -> None:
     """Refuse an unusable file before the collection, which may take minutes."""
-    if (file.exists() and not file.is_file()) or not (file.parent.is_dir() and os.access(file.parent, os.W_OK)):
+    is_not_regular_file = file.exists() and not file.is_file()
+    if is_not_regular_file or not (file.parent.is_dir() and os.access(file.parent, os.W_OK)):
         output.fail(f"{file} cannot be written: name a file in a folder that you may write to", code=output.EXIT_USAGE)
     if os.path.lexists(file) and not replace:
         output.fail(f"{file} exists: name another file, or replace it with --replace", code=output.EXIT_USAGE)
@@ -197,7 +199,8 @@ class _Bundle:
                 values = self._add_config("server/config.json", config)
                 database = values.get("database")
                 # Without a DSN the database is the embedded one, whose log is on this machine.
-                if not (isinstance(database, dict) and database.get("dsn")):
+                has_dsn = isinstance(database, dict) and database.get("dsn")
+                if not has_dsn:
                     with self.part("server/postgres.log"):
                         self._add_postgres_log(str(values.get("state_dir", "/var/lib/better-compute")))
         if os.path.lexists(BCD_CONFIG.parent):
@@ -235,8 +238,10 @@ class _Bundle:
 
     def _add_postgres_log(self, state_dir: str) -> None:
         with Path(os.path.expanduser(state_dir), "postgres", "postgres.log").open("rb") as log:  # noqa: PTH111 - never raises
-            log.seek(max(0, log.seek(0, os.SEEK_END) - LOG_BYTES_MAX // 8))
-            lines = log.read(LOG_BYTES_MAX // 8).decode(errors="replace").split("\n")
+            tail_bytes = LOG_BYTES_MAX // 8
+            size_bytes = log.seek(0, os.SEEK_END)
+            log.seek(max(0, size_bytes - tail_bytes))
+            lines = log.read(tail_bytes).decode(errors="replace").split("\n")
         self._parts["", "server/postgres.log"] = "\n".join(filter(_POSTGRES_LINE.fullmatch, lines))
 
     def add_fleet(self, client: ApiClient, names: list[str], selector: str | None) -> None:
@@ -291,7 +296,8 @@ class _Bundle:
         return commands
 
     def _add_node_log(self, client: ApiClient, node_id: str, name: str, command_id: str) -> None:
-        path, until_s = path_of("commands", command_id), time.monotonic() + 2 * NODE_TIMEOUT_MS / 1000
+        path = path_of("commands", command_id)
+        until_s = time.monotonic() + 2 * NODE_TIMEOUT_MS / 1000
         while (command := self._get(client, path))["state"] not in TERMINAL:
             if time.monotonic() > until_s:
                 raise _MissingError(f"the node has not answered: its command is {command['state']}")

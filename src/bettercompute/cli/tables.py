@@ -125,13 +125,15 @@ class Table:
         `paint(text, style)` returns the text with the escape sequences of a rich style. Rows that need a different
         layout from earlier rows get a header of their own.
         """
-        remaining, layout = iter(rows), _Layout()
+        remaining = iter(rows)
+        layout = _Layout()
         while page := list(islice(remaining, PAGE_ROWS)):
             # `cells` is a list of columns, not of rows: most columns have few distinct values, and `_lines` then pads
             # and paints each distinct value only once.
+            values_by_column = zip(*page, strict=True)
             cells = [
                 [text or "-" for text in _printable_cells(list(map(column.show, values)))]
-                for column, values in zip(self._columns, zip(*page, strict=True), strict=True)
+                for column, values in zip(self._columns, values_by_column, strict=True)
             ]
             needed = self._layout(cells, line_width=room)
             if not layout.accommodates(needed):
@@ -141,27 +143,28 @@ class Table:
             yield _lines(cells, layout, paint=partial(self._coloured, paint=paint))
 
     def _coloured(self, index: int, text: str, *, paint: Callable[[str, str], str]) -> str:
-        colour = self._columns[index].state and _STATE_COLOURS.get(text.partition(" ")[0])
+        colour = _STATE_COLOURS.get(text.partition(" ")[0]) if self._columns[index].state else None
         return paint(text, colour) if colour else text
 
     def _layout(self, cells: Sequence[Sequence[str]], *, line_width: int | None) -> _Layout:
         """Choose the columns that fit, in order of importance. The first is shown even if it is empty or too wide."""
         widths: dict[int, int] = {}
-        used = 0
+        used_width = 0
         for index in self._order:
             column, texts = self._columns[index], set(cells[index])
-            is_first, is_empty = not widths, texts == {"-"}
+            is_first = not widths
+            is_empty = texts == {"-"}
             if is_empty and not is_first and line_width is not None:
                 continue
             gap = 0 if is_first else GAP
             width = max(map(_width, [column.title or column.name, *texts]))
-            free_width = width if line_width is None else line_width - used - gap
+            free_width = width if line_width is None else line_width - used_width - gap
             may_truncate = column.text and free_width >= TEXT_CELLS_MIN
             if may_truncate:
                 width = min(width, free_width)
             if width <= free_width or is_first:
                 widths[index] = width
-                used += gap + width
+                used_width += gap + width
         return _Layout(widths)
 
 

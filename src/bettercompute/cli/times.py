@@ -36,16 +36,14 @@ def parse_past(text: str, *, now: datetime) -> datetime:
         raise typer.BadParameter(f"{text!r} may mean a time of day or seconds ago: {fix}")
     without_zone, zone = split_time_and_zone(text)
     try:
-        # A colon within the first three characters means a time of day without a date, such as `9:30`.
-        moment = (
-            _clock_time(without_zone, now=now, zone=zone)
-            if ":" in without_zone[:3]
-            else datetime.fromisoformat(without_zone.upper())
-        )
+        if ":" in without_zone[:3]:  # a time of day without a date, such as `9:30`
+            moment = _clock_time(without_zone, now=now, zone=zone)
+        else:
+            moment = datetime.fromisoformat(without_zone.upper())
         moment = moment.replace(tzinfo=moment.tzinfo or zone)
         return moment if moment.tzinfo is not None else moment.astimezone()
     except ValueError, OverflowError:
-        pass
+        pass  # it may be a duration, such as `2h`
     try:
         return now - timedelta(milliseconds=parse_duration_ms(text.removesuffix("ago")))
     except typer.BadParameter, OverflowError:

@@ -85,6 +85,7 @@ def create(
         output.fail("the choices for a machine are not part of a token: add --install", code=output.EXIT_USAGE)
     if install and role.strip().lower() != "node":
         output.fail("--install makes ordinary nodes: leave it out, and use `bcd join --role`", code=output.EXIT_USAGE)
+    # None leaves a field out of the request, so that the API uses its default.
     body = {
         "site": site,
         "role": role,
@@ -145,7 +146,7 @@ def _explain(response: Mapping[str, Any], *, uses: int) -> None:
     if response.get("allowed_kinds"):
         output.note(f"its nodes are sent only these commands: {', '.join(response['allowed_kinds'])}")
     token = join_token.parse_token(response["token"])
-    if token.secret == join_token.NO_SECRET:
+    if token.secret == join_token.NO_SECRET:  # the machine proves its identity by its TPM or its cloud account
         expected = "account" if response.get("account") else "TPM"
         output.note(f"it has no secret: every machine whose {expected} is registered joins with the same string")
         output.note(

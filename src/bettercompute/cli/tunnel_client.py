@@ -106,8 +106,8 @@ async def open_tunnel(
     Raises:
         Refused, Unavailable: as `ApiClient` does; the API did not accept the connection.
     """
-    # `folder` is the path prefix of the API's URL, if it has one.
-    path = api.http.folder + path_of(noun, node_id, "tunnel")
+    path_prefix = api.http.folder
+    path = path_prefix + path_of(noun, node_id, "tunnel")
     link = _WebSocketLink(api, path, alive_interval_s=alive_interval_s)
     try:
         try:
@@ -285,7 +285,8 @@ class _WebSocketLink(asyncio.Protocol):
             elif isinstance(event, WebSocketFrame) and event.opcode.value < 8:  # not a control frame
                 self._fragments.append(bytes(event.data))
                 if event.fin:
-                    message, self._fragments = b"".join(self._fragments), []
+                    message = b"".join(self._fragments)
+                    self._fragments = []
                     self._messages.append(message)
                     self._buffered_bytes += len(message)
         self._arrived.set()

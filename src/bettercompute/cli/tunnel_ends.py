@@ -58,7 +58,8 @@ def describe_close(closed: Closed, *, node: str) -> str:
     """Return why a tunnel was refused or ended."""
     if closed.message:
         return closed.message
-    sentence = {str(reason): text for reason, text in SENTENCES.items()}.get(closed.reason)
+    sentences = {str(reason): text for reason, text in SENTENCES.items()}  # `closed.reason` is a plain string
+    sentence = sentences.get(closed.reason)
     return sentence.format(node=node) if sentence else f"{node}: {closed.reason}"
 
 

@@ -14,6 +14,7 @@ import select
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
+from functools import partial
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
@@ -35,7 +36,7 @@ class LocalStreams:
     edit_input: Callable[[bytes], bytes] | None = None
     """Transforms input before it is sent."""
     watch_output: Callable[[memoryview], None] | None = None
-    """Is called with each piece of output before it is written."""
+    """Is called with each chunk of output before it is written."""
     after_input: Callable[[], Awaitable[object]] | None = None
     """Is awaited after the local input has ended. The remote end gets EOF only when this returns."""
 
@@ -134,8 +135,8 @@ async def _receive(tunnel: ClientTunnel, streams: LocalStreams) -> Closed:
                 if streams.watch_output is not None:
                     streams.watch_output(frame.data)
                 # Channel 0 is the remote program's stdout, and any other its stderr.
-                descriptor, data = (streams.errors if frame.channel else streams.output), frame.data
-                await writer.call(lambda descriptor=descriptor, data=data: write_all(descriptor, data))  # type: ignore[misc]
+                descriptor = streams.errors if frame.channel else streams.output
+                await writer.call(partial(write_all, descriptor, frame.data))
             elif isinstance(frame, InputEnd):
                 # The remote end sends no more data. Pass the EOF on to whatever reads the output, but keep the
                 # descriptor number in use.

@@ -94,19 +94,24 @@ def add(
         raise typer.BadParameter(
             "give a NAME, and its --mac if it is new, or a list with --file; --column is for a list"
         )
-    if file == "-" == bmc_password_file:
+    if [file, bmc_password_file].count("-") > 1:
         raise typer.BadParameter("only one of --file and --bmc-password-file can be standard input")
     shared = {"site": site, "agent": agent, "bmc_user": bmc_user, "bmc_password": read_password(bmc_password_file)}
     # For these settings an empty string, 0 or false clears the stored value, so only None is dropped.
-    settings = {"kernel_args": kernel_args, "tagged_vlan": tagged_vlan, "secure_boot": secure_boot}
-    settings = {key: value for key, value in (settings | {"port_profile": port_profile}).items() if value is not None}
+    settings = {
+        "kernel_args": kernel_args,
+        "tagged_vlan": tagged_vlan,
+        "secure_boot": secure_boot,
+        "port_profile": port_profile,
+    }
+    settings = {key: value for key, value in settings.items() if value is not None}
     shared_labels = _pairs(labels, option="--label", example="rack=7")
     shared_variables = {
         variable_name(key): value for key, value in _pairs(variables, option="--var", example="ip=192.0.2.7").items()
     }
     if file is None:
-        address = None if mac is None else parse_mac(mac)
-        rows: list[dict[str, Any]] = [per_machine | {"name": str(name).strip().lower(), "mac": address}]
+        mac_address = None if mac is None else parse_mac(mac)
+        rows: list[dict[str, Any]] = [per_machine | {"name": str(name).strip().lower(), "mac": mac_address}]
     else:
         rows = _read_list(file, columns or ())
     defaults = _without_empty(shared) | settings
@@ -131,7 +136,7 @@ def _machine_fields(
     variables: dict[str, str],
     clears_bmc: bool,
 ) -> dict[str, Any]:
-    """Return one machine of the request. The row's filled cells override the other arguments, which are options."""
+    """Return one machine of the request. The row's filled cells override the values from the command line."""
     machine = defaults | _without_empty(row)
     for key in ("tagged_vlan", "secure_boot"):
         if row.get(key) is not None:  # in these cells, 0 and false are values too
@@ -165,12 +170,14 @@ def _print_outcome(answer: dict[str, Any], machines: Sequence[dict[str, Any]], *
 
 
 def _warn_of_incomplete_bmcs(machines: Sequence[dict[str, Any]], *, added: set[str]) -> None:
-    fields, lacking = ("bmc", "bmc_user", "bmc_password"), dict[str, list[str]]()
+    """Warn of new machines that have some of the three BMC fields, but not all."""
+    fields = ("bmc", "bmc_user", "bmc_password")
+    names_by_missing_fields: dict[str, list[str]] = {}
     for machine in machines:
         missing = [name for name in fields if not machine.get(name)]
         if machine["name"] in added and 0 < len(missing) < len(fields):
-            lacking.setdefault(" and ".join(missing), []).append(machine["name"])
-    for missing_text, names in lacking.items():
+            names_by_missing_fields.setdefault(" and ".join(missing), []).append(machine["name"])
+    for missing_text, names in names_by_missing_fields.items():
         fix = "add them again with it; --column 'TITLE=bmc_user' renames a column"
         output.note(f"warning: {fold(names)}: the BMC cannot be used without {missing_text}: {fix}")
 
@@ -193,10 +200,12 @@ def _read_list(file: str, columns: Sequence[str]) -> list[dict[str, Any]]:
         for kind, values in (("label", row.labels), ("var", row.variables))
         for key, value in values.items()
     )
-    for column in dict.fromkeys(column for column, value in cells if _FORMATTED_NUMBER.fullmatch(value)):
+    reformatted_columns = dict.fromkeys(column for column, value in cells if _FORMATTED_NUMBER.fullmatch(value))
+    for column in reformatted_columns:
         fix = "if a spreadsheet has written them so, format the column as text"
         output.note(f"warning: {column} has numbers like 7.0 or 1,070, which are taken as they are: {fix}")
-    faults, lines = list(found.faults), text.split("\n")
+    faults = list(found.faults)
+    lines = text.split("\n")
     for row in found.rows:
         if is_encoding_guessed and row.bmc_password and _may_be_misread(row.bmc_password, lines[row.line - 1]):
             fix = "the list's encoding is not known: save it as CSV UTF-8"

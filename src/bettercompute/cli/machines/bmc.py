@@ -87,38 +87,40 @@ def power(
             raise typer.BadParameter(f"say what to do: {_ACTION_HELP}")
         name_patterns, action = [], _Action(machine.lower())
     client = ApiClient.from_environment(api)
-    names = _choose(client, name_patterns, selector=selector, all_machines=all_machines)
+    names = _machine_names(client, name_patterns, selector=selector, all_machines=all_machines)
     # True only if the user typed one plain name, not a range or a selector that matches one machine.
     is_single_name = names == [machine.lower()] and bool(name_patterns)
     if accept_certificate and not is_single_name:
         raise typer.BadParameter("--accept-certificate is for one machine, because whoever shows it gets the password")
     if action in _WARNINGS and confirmation.should_prompt(yes=yes):
         if is_single_name:
-            _confirm(client, names[0], action)
+            _confirm_one(client, names[0], action)
         else:
-            _confirm_all(client, names, action)
+            _confirm_several(client, names, action)
 
     def report(name: str, command: dict[str, Any]) -> None:
-        contact = _contact(command)
+        bmc_reply = _bmc_reply(command)
         # `password_sought`: after a database restore, it is not yet known which password the BMC has.
         if command["reason"] == "bmc-auth" and client.get(path_of("machines", name)).get("password_sought"):
             output.note("the database was restored: ask again in 10 minutes, to try the password of a later rotation")
-        if accept_certificate and (pin := contact.get("certificate_sha256")):
+        if accept_certificate and (pin := bmc_reply.get("certificate_sha256")):
             output.note(f"the BMC's certificate has the SHA-256 {base64.b64decode(pin).hex()}")
         if command["state"] == "succeeded" and not json:
-            state = contact.get("power", "unknown")
-            state = "is shutting down" if action is _Action.SOFT_OFF and state != "off" else state
-            output.console.print(
-                output.one_line(state if is_single_name and action is _Action.STATUS else f"{name}: {state}")
-            )
-            if action is not _Action.SOFT_OFF and (detail := contact.get("power_detail")):
+            state = bmc_reply.get("power", "unknown")
+            if action is _Action.SOFT_OFF and state != "off":
+                state = "is shutting down"
+            line = state if is_single_name and action is _Action.STATUS else f"{name}: {state}"
+            output.console.print(output.one_line(line))
+            if action is not _Action.SOFT_OFF and (detail := bmc_reply.get("power_detail")):
                 output.note(output.one_line(f"{name} is {detail}, says its BMC"))
 
     body = {"action": action.value, "accept_certificate": accept_certificate, "interrupt": interrupt}
-    _carry_out(client, names, "power", body, report=report, is_single_name=is_single_name, detach=detach, json=json)
+    _send_and_wait(client, names, "power", body, report=report, is_single_name=is_single_name, detach=detach, json=json)
 
 
-def _choose(client: ApiClient, name_patterns: Sequence[str], *, selector: str | None, all_machines: bool) -> list[str]:
+def _machine_names(
+    client: ApiClient, name_patterns: Sequence[str], *, selector: str | None, all_machines: bool
+) -> list[str]:
     selection = which_machines(name_patterns, selector=selector, all_machines=all_machines)
     names = selection.get("machines") or [found["name"] for found in client.pages("/v1/machines", selector=selector)]
     if not names:
@@ -130,7 +132,7 @@ def _choose(client: ApiClient, name_patterns: Sequence[str], *, selector: str | 
     return names
 
 
-def _confirm_all(client: ApiClient, names: Sequence[str], action: _Action) -> None:
+def _confirm_several(client: ApiClient, names: Sequence[str], action: _Action) -> None:
     wanted = set(names)
     tenants = {found.get("tenant") for found in client.pages("/v1/machines") if found["name"] in wanted} - {None, ""}
     rented = f" (some are rented to {', '.join(sorted(tenants))})" if tenants else ""
@@ -138,7 +140,7 @@ def _confirm_all(client: ApiClient, names: Sequence[str], action: _Action) -> No
     confirmation.confirm_nodes(output.one_line(sentence), len(names), what="machines")
 
 
-def _confirm(client: ApiClient, name: str, action: _Action) -> None:
+def _confirm_one(client: ApiClient, name: str, action: _Action) -> None:
     try:
         found = client.get(path_of("machines", name, "occupancy"))
     except Refused as refusal:
@@ -174,7 +176,7 @@ def rotate(
       better-compute machines rotate 'rack7-u[1-40]' --factory-password
     """
     client = ApiClient.from_environment(api)
-    names = _choose(client, [machine] if machine else [], selector=selector, all_machines=all_machines)
+    names = _machine_names(client, [machine] if machine else [], selector=selector, all_machines=all_machines)
     body: dict[str, Any] = {"factory_password": True} if factory_password else {}
     if password_file is not None:
         body["password"] = read_password(password_file, option="--password-file")
@@ -184,11 +186,13 @@ def rotate(
             if not json:
                 output.console.print(f"{name}: its BMC has a new password")
         elif command["reason"] not in {"bmc-needs-new-password", "wrong-machine"}:
-            again = " --factory-password" * factory_password + " --password-file FILE" * (password_file is not None)
-            output.note(f"no password is lost; to try again: better-compute machines rotate {name}{again}")
+            flags = " --factory-password" * factory_password + " --password-file FILE" * (password_file is not None)
+            output.note(f"no password is lost; to try again: better-compute machines rotate {name}{flags}")
 
     is_single_name = names == [(machine or "").lower()]
-    _carry_out(client, names, "rotate", body, report=report, is_single_name=is_single_name, detach=detach, json=json)
+    _send_and_wait(
+        client, names, "rotate", body, report=report, is_single_name=is_single_name, detach=detach, json=json
+    )
 
 
 def console(machine: _Machine, api: Api = None, json: Json = False) -> None:
@@ -206,12 +210,14 @@ def console(machine: _Machine, api: Api = None, json: Json = False) -> None:
                 path_of("commands", sent["command_id"], "cancel"), {"reason": "the console was left"}, retry_s=STOP_S
             )
         raise
-    if failure := _conclude(name, command, json=json):
+    if json:
+        _print_json(name, command)
+    if failure := _failure_text(name, command):
         output.fail(failure)
 
 
 class _Console:
-    """Prints a command's output as it comes, so that a prompt without a newline shows. Implements `Live`."""
+    """A `live_output.Live` that prints a command's output as it comes, so that a prompt without a newline shows."""
 
     def __init__(self, client: ApiClient, command_id: str, *, json: bool) -> None:
         self._client, self._path, self._json = client, path_of("commands", command_id, "output"), json
@@ -239,7 +245,7 @@ class _Console:
         sys.stdout.flush()
 
 
-def _carry_out(
+def _send_and_wait(
     client: ApiClient,
     names: Sequence[str],
     route: str,
@@ -254,7 +260,8 @@ def _carry_out(
 
     `report` is called with each machine's name and its finished command.
     """
-    sent, failed = dict[str, dict[str, Any]](), list[str]()
+    sent: dict[str, dict[str, Any]] = {}
+    failed: list[str] = []
     for name in names:
         try:
             sent[name] = _send(client, name, route, body)
@@ -274,7 +281,9 @@ def _carry_out(
         else:
             command = _await_command(client, submitted, is_single_name=is_single_name)
             report(name, command)
-            if failure := _conclude(name, command, json=json):
+            if json:
+                _print_json(name, command)
+            if failure := _failure_text(name, command):
                 if is_single_name:
                     output.fail(failure)
                 failed.append(name)
@@ -287,8 +296,8 @@ def _await_command(client: ApiClient, sent: dict[str, Any], *, is_single_name: b
     try:
         return _wait(client, sent, live=None)
     except KeyboardInterrupt:
-        what = f"this ends the command: better-compute commands cancel {sent['command_id']}"
-        output.note(f"stopped waiting; {what if is_single_name else 'the commands go on'}")
+        cancel_hint = f"this ends the command: better-compute commands cancel {sent['command_id']}"
+        output.note(f"stopped waiting; {cancel_hint if is_single_name else 'the commands go on'}")
         raise
 
 
@@ -315,15 +324,17 @@ def _wait(client: ApiClient, sent: dict[str, Any], *, live: _Console | None) -> 
     return command
 
 
-def _contact(command: dict[str, Any]) -> dict[str, Any]:
+def _bmc_reply(command: dict[str, Any]) -> dict[str, Any]:
     """Return what the command learned from the BMC, such as the power state and the certificate."""
     return dict((command.get("result") or {}).get("contact") or {})
 
 
-def _conclude(name: str, command: dict[str, Any], *, json: bool) -> str:
-    """Print the command's JSON, and return why it has failed. Empty: it has succeeded."""
-    if json:
-        facts = {key: command[key] for key in ("state", "reason", "message")}
-        output.print_json({"name": name, "power": _contact(command).get("power"), **facts, "command_id": command["id"]})
+def _print_json(name: str, command: dict[str, Any]) -> None:
+    facts = {key: command[key] for key in ("state", "reason", "message")}
+    output.print_json({"name": name, "power": _bmc_reply(command).get("power"), **facts, "command_id": command["id"]})
+
+
+def _failure_text(name: str, command: dict[str, Any]) -> str:
+    """Return why the command has failed, or an empty string if it has succeeded."""
     words = (name, command["reason"] or command["state"], command["message"])
     return "" if command["state"] == "succeeded" else output.one_line(": ".join(filter(None, words)))

@@ -69,9 +69,9 @@ def _recorded_commands(client: ApiClient, machines: list[dict[str, Any]], *, sin
             # A BMC command runs on the site agent, so only the MAC address in its payload identifies the machine.
             # Without a MAC address, use the node that ran the command, which is the machine's ramdisk.
             target = command["payload"].get("bmc", command["payload"])
-            key = target.get("machine", {}).get("mac_addresses", [command["node_id"]])[0]
-            if target.get("record") and key in name_by_mac_or_node:
-                found.append(command | {"node_id": name_by_mac_or_node[key]})
+            mac_or_node = target.get("machine", {}).get("mac_addresses", [command["node_id"]])[0]
+            if target.get("record") and mac_or_node in name_by_mac_or_node:
+                found.append(command | {"node_id": name_by_mac_or_node[mac_or_node]})
     return sorted(found, key=lambda command: (command["node_id"], command["id"]))
 
 
@@ -79,8 +79,8 @@ def print_check(name: str, check: dict[str, Any], *, all_lines: bool = True) -> 
     """Print a machine's verdicts, or only its failures and warnings, and a line that sums them up."""
     for verdict in check["checks"]:
         if all_lines or verdict["outcome"] in {"failed", "warning"}:
-            what = ": ".join(filter(None, (verdict["subject"], verdict["reason"], verdict["message"])))
-            line = f"{verdict['outcome']:<8} {verdict['name']:<14} {output.one_line(what)}"
+            detail = ": ".join(filter(None, (verdict["subject"], verdict["reason"], verdict["message"])))
+            line = f"{verdict['outcome']:<8} {verdict['name']:<14} {output.one_line(detail)}"
             output.console.print(line, style=_STYLES.get(verdict["outcome"]), markup=False, soft_wrap=True)
     counts = Counter(verdict["outcome"] for verdict in check["checks"])
     tally = ", ".join(f"{counts[outcome]} {outcome}" for outcome in _STYLES if counts[outcome])

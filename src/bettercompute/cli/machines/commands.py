@@ -56,7 +56,7 @@ def list_machines(
     output.check_one_format(json=json, csv=csv)
     if owner is not None:
         selector = ",".join(filter(None, (selector, f"tenant={owner}")))
-    if unknown and (selector, state) != (None, None):
+    if unknown and (selector is not None or state is not None):
         raise typer.BadParameter("unknown machines have no labels and no state: leave --selector and --state out")
     client = ApiClient.from_environment(api)
     found: Iterable[dict[str, Any]] = (
@@ -69,7 +69,8 @@ def list_machines(
     elif unknown:
         _print_unknown(found, wide=wide, csv=csv)
     else:
-        _print_machines(found, wide=wide, csv=csv, filtered=(selector, site, state) != (None,) * 3)
+        filtered = any(option is not None for option in (selector, site, state))
+        _print_machines(found, wide=wide, csv=csv, filtered=filtered)
 
 
 def _print_machines(machines: Iterable[dict[str, Any]], *, wide: bool, csv: bool, filtered: bool) -> None:
@@ -288,7 +289,7 @@ def erasures(machine: _Machine, api: Api = None, json: Json = False, wide: Wide 
             (
                 record["ended_at"],
                 record["level"],
-                _erased_name(disk, among=record["disks"]),
+                _disk_identifier(disk, among=record["disks"]),
                 disk["model"],
                 disk["method"],
                 record["asked_by"],
@@ -305,10 +306,12 @@ def erasures(machine: _Machine, api: Api = None, json: Json = False, wide: Wide 
     )
 
 
-def _erased_name(disk: dict[str, Any], *, among: list[dict[str, Any]]) -> str:
+def _disk_identifier(disk: dict[str, Any], *, among: list[dict[str, Any]]) -> str:
     """Return a disk's serial, or its WWN if the serial is shared, as by RAID volumes or a drive's namespaces."""
     is_shared = sum(other["serial"] == disk["serial"] for other in among) > 1
-    return str((disk["wwn"] if is_shared else "") or disk["serial"] or disk["wwn"] or "(no serial)")
+    if is_shared and disk["wwn"]:
+        return str(disk["wwn"])
+    return str(disk["serial"] or disk["wwn"] or "(no serial)")
 
 
 @app.command()

@@ -94,7 +94,6 @@ def _lines(machines: Sequence[dict[str, Any]], *, verb: str) -> list[str]:
         tenant, former = machine["tenant"], machine["former_tenant"]
         tenancy = f"rented to {tenant}" if tenant else f"{machine['state']}, without a customer"
         tenancy += f", in place of {former}" if former not in {None, tenant} else ""
-        names_by_outcome.setdefault(f"{verb if machine['changed'] else 'already confirmed'} as {tenancy}", []).append(
-            machine["name"]
-        )
+        outcome = f"{verb if machine['changed'] else 'already confirmed'} as {tenancy}"
+        names_by_outcome.setdefault(outcome, []).append(machine["name"])
     return [output.one_line(f"{node_names.fold(group)}: {outcome}") for outcome, group in names_by_outcome.items()]

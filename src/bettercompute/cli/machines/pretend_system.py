@@ -29,11 +29,11 @@ def _main(*, root: Path, home: Path) -> int:
 
     config = home / "config.toml"
     config.write_text(_config(root=root, home=home), encoding="utf-8")
-    credential = home / "bcd-join"
+    token_file = home / "bcd-join"  # testing/rack/firmware.py writes it before every boot
     joined = (home / "state" / "identity.json").exists()
-    if not joined and (code := bcd.run(["join", "--config", str(config), "--token-file", str(credential)])):
-        return code
-    credential.unlink()
+    if not joined and (exit_code := bcd.run(["join", "--config", str(config), "--token-file", str(token_file)])):
+        return exit_code
+    token_file.unlink()
     return bcd.run(["node", "--config", str(config)])
 
 

@@ -167,7 +167,8 @@ def check(
         api=api,
         json=json,
     )
-    _run({"action": "check", "burn_in_ms": burn_in_ms, "like": like, "record": record and True}, options, record=record)
+    work = {"action": "check", "burn_in_ms": burn_in_ms, "like": like, "record": True if record else None}
+    _run(work, options, record=record)
 
 
 def _clear_failures(names: list[str], why: str | None, *, api: str | None, json: bool) -> None:
@@ -361,7 +362,8 @@ def _run(work: dict[str, Any], options: _Options, *, record: Path | None = None)
         "canary": options.canary,
     }
     request = drop_unset_fields(work | limits | {"interrupt": options.interrupt, "why": options.why})
-    action, client = work["action"], ApiClient.from_environment(options.api)
+    action = work["action"]
+    client = ApiClient.from_environment(options.api)
     plan = client.post(_PATH, request | selection | {"dry_run": True})
     if options.dry_run:
         _print_dry_run(plan, action=action, json=options.json)
@@ -479,7 +481,8 @@ def _describe_image(image: dict[str, Any]) -> str:
 
 
 def _describe_disks(machine: dict[str, Any]) -> str:
-    included, excluded = (", ".join(map(_describe_disk, machine.get(field, ()))) for field in ("disks", "left_out"))
+    included = ", ".join(map(_describe_disk, machine.get("disks", ())))
+    excluded = ", ".join(map(_describe_disk, machine.get("left_out", ())))
     return f"{included}; leaves out {excluded}" if excluded else included
 
 
