@@ -108,10 +108,9 @@ def header_of(secret: bytes) -> bytes | None:
 def length_of(status: int, headers: Mapping[str, str]) -> int | None:
     """Return a file's length from the answer to a GET with `Range`, which a server may ignore. None: it has none."""
     total_length = headers.get("content-range", "").rpartition("/")[2]
-    # `rclone serve s3` sends the range, but with the status 200.
-    text = {200: total_length or headers.get("content-length", ""), 206: total_length, 416: total_length}.get(
-        status, ""
-    )
+    # A server that ignores the range answers 200 with the whole file. `rclone serve s3` answers 200 with the range.
+    length_by_status = {200: total_length or headers.get("content-length", ""), 206: total_length, 416: total_length}
+    text = length_by_status.get(status, "")
     return int(text) if re.fullmatch(r"[0-9]{1,19}", text) else None
 
 

@@ -20,7 +20,7 @@ class OneOf:
 
     Validation takes any string, so a client survives a state that a newer server has added. Values whose module is
     slow to import are given by name, as in `OneOf("pki.attestation:Attestation")`. That module is imported only
-    when the document is built.
+    when the document is built. `also` adds further values to the enum.
     """
 
     def __init__(self, values: Iterable[str] | str, *, also: Iterable[str] = ()) -> None:

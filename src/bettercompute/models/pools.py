@@ -26,8 +26,8 @@ __all__ = [
 ]
 
 _Agents = Annotated[list[NodeId], Field(min_length=1, max_length=8)]
-_Wait = Annotated[int, Field(ge=0, le=1 << 40, strict=True)]
-_Size = Annotated[int, Field(ge=0, le=1 << 60, strict=True)]
+_WaitMs = Annotated[int, Field(ge=0, le=1 << 40, strict=True)]
+_SizeBytes = Annotated[int, Field(ge=0, le=1 << 60, strict=True)]
 
 
 class PoolRequest(Body):
@@ -39,11 +39,11 @@ class PoolRequest(Body):
     """The name of an existing RBD pool in the agents' Ceph cluster."""
     agents: _Agents
     """The storage agents that run its commands, in the order of preference."""
-    size_bytes: _Size
+    size_bytes: _SizeBytes
     """How much may be sold: the sizes of disks and snapshots, before replication."""
     failover: bool = False
     """Fence a dead host (cut it off from Ceph), and restart its instances on other hosts."""
-    failover_wait_ms: _Wait | None = None
+    failover_wait_ms: _WaitMs | None = None
     """How long an offline host must have had no disk open before it is fenced (cut off from Ceph): 20 s to 1 h. Null:
     20 s."""
     writeback: bool = False
@@ -57,11 +57,11 @@ class PoolChange(Body):
 
     agents: _Agents | None = None
     """All its storage agents, in the order of preference."""
-    size_bytes: _Size | None = None
+    size_bytes: _SizeBytes | None = None
     """How much may be sold."""
     failover: bool | None = None
     """Fence a dead host (cut it off from Ceph), and restart its instances on other hosts."""
-    failover_wait_ms: _Wait | None = None
+    failover_wait_ms: _WaitMs | None = None
     """How long an offline host must have had no disk open before it is fenced (cut off from Ceph): 20 s to 1 h."""
     writeback: bool | None = None
     """Hosts cache writes, so a failover loses those that were not flushed. It applies from an instance's next start."""

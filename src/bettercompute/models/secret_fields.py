@@ -27,9 +27,8 @@ def holds_secret(annotation: Any, path: Sequence[str | int] = ()) -> bool:
     # Find the first part of the path that names a field of this model. Parts before it are list indexes or dict keys.
     # If no part names a field, the path means the whole model, so all fields are searched.
     field_index = next((index for index, part in enumerate(path) if part in fields), None)
-    searched_fields, remaining_path = (
-        (fields.values(), ()) if field_index is None else ([fields[path[field_index]]], path[field_index + 1 :])
-    )
+    searched_fields = fields.values() if field_index is None else [fields[path[field_index]]]
+    remaining_path = () if field_index is None else path[field_index + 1 :]
     return any(
         field.json_schema_extra == _MARK or holds_secret(field.annotation, remaining_path) for field in searched_fields
     )

@@ -49,6 +49,7 @@ from bettercompute.text.quoting import shown
 
 __all__: list[str] = []
 
+# The modules whose routes need a token. Only the routes of `identity` work without one.
 PARTS: Final = (
     flavors,
     images,
@@ -102,8 +103,7 @@ async def serve(scope: Scope, receive: Receive, send: Send, *, native: ASGIApp, 
     request = Request(scope)
     service = scope["path"].removeprefix("/openstack/").partition("/")[0]
 
-    # Adds the microversion headers to every response.
-    async def send_marked(message: Message) -> None:
+    async def send_with_microversion(message: Message) -> None:
         if message["type"] == "http.response.start":
             headers = MutableHeaders(scope=message)
             if service in _MICROVERSIONS:
@@ -117,14 +117,15 @@ async def serve(scope: Scope, receive: Receive, send: Send, *, native: ASGIApp, 
             request.state.cloud = await sign_in(request, request.headers.get("x-auth-token", ""))
             _check_microversion(request, service)
     except Refusal as refusal:
-        await refusal.response(scope["path"])(scope, receive, send_marked)
+        await refusal.response(scope["path"])(scope, receive, send_with_microversion)
     else:
-        await _routes()(scope, receive, send_marked)
+        await _routes()(scope, receive, send_with_microversion)
 
 
 def _check_microversion(request: Request, service: str) -> None:
     header = request.headers.get("openstack-api-version") or request.headers.get("x-openstack-nova-api-version", "")
-    version, supported = header.rpartition(" ")[2], _MICROVERSIONS.get(service)
+    version = header.rpartition(" ")[2]  # the header is `compute 2.1`, or only `2.1`
+    supported = _MICROVERSIONS.get(service)
     extra_versions = (
         extra
         for path_prefix, versions in _EXTRA_MICROVERSIONS.items()

@@ -69,7 +69,7 @@ def find_port_by_fixed_ip(ports: Sequence[Json], fixed_ip: str | None) -> Json:
 
 def check_port_has_default_route(server: InstanceShape, port: Json) -> None:
     """Refuse a server's port at which no packet for a floating IP would arrive."""
-    if not _is_reached_at(server, port):
+    if not _receives_floating_ips(server, port):
         [nic] = (network for network in server.private_networks if network.gateway)
         problem = "a floating IP arrives only at the port that has its server's default route"
         raise refusals.invalid(f"{problem}: choose the port with the IP address {nic.address.partition('/')[0]}")
@@ -83,7 +83,7 @@ async def associate(cloud: Cloud, address: AddressShape, port: Json) -> AddressS
 
 async def disassociate(cloud: Cloud, address: AddressShape) -> AddressShape:
     """Take an address from its port."""
-    await _assign(cloud, address, "")
+    await _assign(cloud, address, server_id="")
     return await relabel(cloud, address, {PORT_LABEL: ""})
 
 
@@ -104,32 +104,34 @@ async def sync_floating_ips_with_ports(
     The server has changed already, so a refusal must not reach the client. The floating IP then shows another port or
     none, and Terraform's next run corrects that or reports why not.
     """
-    port_ids = {port["id"] for port in port_views.list_server_ports(cloud, server) if _is_reached_at(server, port)}
-    port_ids -= {port["id"] for port in port_views.list_server_ports(cloud, before)} if before else set()
+    ports = port_views.list_server_ports(cloud, server)
+    new_port_ids = {port["id"] for port in ports if _receives_floating_ips(server, port)}
+    if before:
+        new_port_ids -= {port["id"] for port in port_views.list_server_ports(cloud, before)}
     with contextlib.suppress(refusals.Refusal):
         for address in await list_floating_ips(cloud):
-            if address.instance_id is None and address.labels.get(PORT_LABEL) in port_ids:
+            if address.instance_id is None and address.labels.get(PORT_LABEL) in new_port_ids:
                 await _assign(cloud, address, server.instance_id)
             elif address.instance_id == server.instance_id and address.labels.get(PORT_LABEL) == detached:
-                await _assign(cloud, address, "")
+                await _assign(cloud, address, server_id="")
 
 
 async def add_floating_ip(cloud: Cloud, server: InstanceShape, asked: Action) -> None:
     """Give an address to a server."""
     port = find_port_by_fixed_ip(port_views.list_server_ports(cloud, server), asked.fixed_address)
     check_port_has_default_route(server, port)
-    await associate(cloud, await _named(cloud, asked.address), port)
+    await associate(cloud, await _find_floating_ip(cloud, asked.address), port)
 
 
 async def remove_floating_ip(cloud: Cloud, server: InstanceShape, asked: Action) -> None:
     """Take an address from a server."""
-    address = await _named(cloud, asked.address)
+    address = await _find_floating_ip(cloud, asked.address)
     if address.instance_id != server.instance_id:
         raise refusals.conflict(f"the server does not have the floating IP {address.address}: name one that it has")
     await disassociate(cloud, address)
 
 
-def _is_reached_at(server: InstanceShape, port: Json) -> bool:
+def _receives_floating_ips(server: InstanceShape, port: Json) -> bool:
     """Return whether floating IPs arrive at a port.
 
     If a private NIC has the server's default route (`gateway`), they arrive only there. Otherwise they arrive at the
@@ -138,7 +140,7 @@ def _is_reached_at(server: InstanceShape, port: Json) -> bool:
     return all(network.network_id == port["network_id"] for network in server.private_networks if network.gateway)
 
 
-async def _named(cloud: Cloud, text: str) -> AddressShape:
+async def _find_floating_ip(cloud: Cloud, text: str) -> AddressShape:
     if (address := next((ip for ip in await list_floating_ips(cloud) if ip.address == text), None)) is None:
         raise refusals.unknown_reference("floating IP", text)
     return address

@@ -52,7 +52,7 @@ async def resolve_image_and_disks(
     cloud: Cloud, devices: Sequence[Device], plan: PlanShape, *, image_id: str | None
 ) -> tuple[ImageShape | None, Json]:
     """Return the image that a create request names, and the disk fields for the request to our native API."""
-    root = _root_in(devices)
+    root = _find_root_device(devices)
     # The request may name its image directly, in the root device, or in both if they agree. Only a server that boots
     # from an existing volume needs none.
     image_ids = {image_id, root.uuid if root and root.source_type == "image" else None} - {None, ""}
@@ -65,6 +65,7 @@ async def resolve_image_and_disks(
         _check(device, is_root=device is root)
         delete_with_server = bool(device.delete_on_termination)
         if device.source_type == "image" and device.destination_type != "volume":
+            # An ordinary root disk is at least as large as the flavor says.
             fields["boot_disk_bytes"] = max(device.size_bytes, plan.disk_bytes)
         elif device.source_type == "image" and delete_with_server:
             # A boot volume that is deleted with its server becomes an ordinary root disk, which needs no pool.
@@ -74,19 +75,21 @@ async def resolve_image_and_disks(
                 await _volume(cloud, device) | {"boot": device is root, "delete_with_instance": delete_with_server}
             )
         elif device.source_type == "blank" and delete_with_server:
+            # Without a pool, a new volume is a further local disk, which cannot outlive its server.
             fields["volumes"].append(device.size_bytes)
         else:
             fix = "choose a flavor with shared storage, or order new volumes with delete_on_termination"
             raise refusals.invalid(f"the flavor {plan.name} has local disks, which end with their server: {fix}")
     if image is not None and (root is None or root.source_type == "image"):
         disk_bytes = fields.get("boot_disk_bytes", root.size_bytes if root else plan.disk_bytes)
-        images.check_fits(image, plan.model_copy(update={"disk_bytes": disk_bytes}))
+        plan_with_ordered_disk = plan.model_copy(update={"disk_bytes": disk_bytes})
+        images.check_fits(image, plan_with_ordered_disk)
     return image, fields
 
 
 def volume_backed_labels(devices: Sequence[Device]) -> dict[str, str]:
     """Return the label which records that the client treats the root disk of this server as a volume."""
-    root = _root_in(devices)
+    root = _find_root_device(devices)
     if root and root.source_type == "image" and root.destination_type == "volume" and root.delete_on_termination:
         return {pins.VOLUME_BACKED: "true"}
     return {}
@@ -97,14 +100,14 @@ def is_volume_backed(server: InstanceShape) -> bool:
     return server.boot_volume is not None or pins.VOLUME_BACKED in server.labels
 
 
-def _root_in(devices: Sequence[Device]) -> Device | None:
+def _find_root_device(devices: Sequence[Device]) -> Device | None:
     """Return the root device. Terraform's default boot index is 0, so a blank device with it is only a data disk."""
     roots = [
         device
         for device in devices
         if device.source_type == "image" or (device.source_type, device.boot_index) == ("volume", 0)
     ]
-    if roots[1:] or any(root.boot_index for root in roots):
+    if len(roots) > 1 or any(root.boot_index for root in roots):
         fix = "give the other devices the boot_index -1, and no image"
         raise refusals.unsupported("a second boot device, or an image on a further disk", fix)
     return next(iter(roots), None)

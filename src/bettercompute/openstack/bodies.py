@@ -75,6 +75,7 @@ class Resource(RequestBody):
         `view` is the resource as Neutron shows it now. It is None for a new resource.
         """
         # `owner_fields` maps `tenant_id` and `project_id` to the caller's project.
-        if any((self.model_extra or {}).get(name) not in (None, "", own) for name, own in cloud.owner_fields.items()):
+        extras = self.model_extra or {}
+        if any(extras.get(name) not in (None, "", own_project) for name, own_project in cloud.owner_fields.items()):
             raise refusals.Refusal(HTTPStatus.FORBIDDEN, "a token reaches only its own project: leave the project out")
         self._check_extras({**cloud.owner_fields, **(view or {})})

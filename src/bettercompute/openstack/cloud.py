@@ -103,7 +103,7 @@ class Api:
     async def first(
         self, shape: type[_Shape], path: str, fits: Callable[[_Shape], bool] = bool, **query: str
     ) -> _Shape | None:
-        """Return the first item for which `fits` is true.
+        """Return the first item for which `fits` is true. By default, every item fits.
 
         The first page has only one item, so nothing more is read if that item fits.
         """
@@ -180,7 +180,7 @@ async def sign_in(request: Request, token: str) -> Cloud:
 
 
 async def _cloud(request: Request) -> Cloud:
-    cloud: Cloud = request.state.cloud
+    cloud: Cloud = request.state.cloud  # `app.serve` stores it there before any route runs
     return cloud
 
 

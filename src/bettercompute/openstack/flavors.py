@@ -43,39 +43,43 @@ async def resolve_plan(cloud: Cloud, reference: str) -> PlanShape:
 async def list_flavors(cloud: Caller, listing: Listing) -> Response:
     """List the plans that the customer may order."""
     listing.take("is_public")  # Nova ignores it too, unless an admin asks
-    memory, disk = listing.take_number("minRam") or 0, listing.take_number("minDisk") or 0
+    min_ram_mib = listing.take_number("minRam") or 0
+    min_disk_gib = listing.take_number("minDisk") or 0
     found = (_view(cloud, plan.name, plan) for plan in await cloud.api.every(PlanShape, "plans"))
     return listing.brief_or_detailed(
-        "flavors", (flavor for flavor in found if flavor["ram"] >= memory and flavor["disk"] >= disk)
+        "flavors", (flavor for flavor in found if flavor["ram"] >= min_ram_mib and flavor["disk"] >= min_disk_gib)
     )
 
 
 @router.get("/{key}")
 async def show_flavor(key: str, cloud: Caller) -> Json:
     """Show a flavor, also a withdrawn one that a server has."""
-    return {"flavor": _view(cloud, key, await _sizes(cloud, key))}
+    return {"flavor": _view(cloud, key, await _find_plan_or_server(cloud, key))}
 
 
 @router.get("/{key}/os-extra_specs")
 async def show_extra_specs(key: str, cloud: Caller) -> Json:
     """Show the GPUs and dedicated CPUs of a flavor, and what its network does not pass."""
-    sizes = await _sizes(cloud, key)
+    sizes = await _find_plan_or_server(cloud, key)
     gpus = sizes.gpus if isinstance(sizes, PlanShape) else len(sizes.device_ids)
     specs = {"hw:cpu_policy": "dedicated"} if sizes.dedicated else {}
     if isinstance(sizes, PlanShape) and sizes.nat:
         specs["network:nat"] = "not reachable from the internet without a floating IP or a published port"
     if sizes.deny_out:
         specs["network:blocked_outbound"] = ",".join(sizes.deny_out)
-    return {"extra_specs": specs | ({"pci_passthrough:alias": f"{sizes.gpu_model or 'gpu'}:{gpus}"} if gpus else {})}
+    if gpus:
+        specs["pci_passthrough:alias"] = f"{sizes.gpu_model or 'gpu'}:{gpus}"
+    return {"extra_specs": specs}
 
 
-async def _sizes(cloud: Cloud, key: str) -> PlanShape | InstanceShape:
+async def _find_plan_or_server(cloud: Cloud, key: str) -> PlanShape | InstanceShape:
     """Return the plan of this name, or else a server that has the plan, as a source of the flavor's sizes.
 
     A plan may be withdrawn while servers still have it, and Terraform cannot read a server whose flavor is missing.
     """
     # Only a customer with self-service, who may order servers, can list plans.
-    for plan in await cloud.api.every(PlanShape, "plans") if cloud.me.self_service else ():
+    plans = await cloud.api.every(PlanShape, "plans") if cloud.me.self_service else []
+    for plan in plans:
         if plan.name == key:
             return plan
     async for instance in cloud.api.each(InstanceShape, "instances"):

@@ -83,7 +83,7 @@ async def create_floating_ip(body: _New, cloud: Caller) -> Json:
     body.floatingip.check(cloud)
     if body.floatingip.floating_network_id != external_network.ID:
         raise refusals.invalid(_ONLY_EXTERNAL)
-    return {"floatingip": await _view(cloud, await _order(cloud, body.floatingip))}
+    return {"floatingip": await _view(cloud, await _allocate(cloud, body.floatingip))}
 
 
 @router.get(f"{_NEUTRON}/{{key}}")
@@ -95,19 +95,21 @@ async def show_floating_ip(key: str, cloud: Caller, listing: Listing) -> Json:
 @router.put(f"{_NEUTRON}/{{key}}")
 async def change_floating_ip(key: str, body: _Change, cloud: Caller) -> Json:
     """Change the description or the port. As in Neutron, an empty change disassociates it."""
-    addresses, sent = await associations.list_floating_ips(cloud), body.floatingip
+    sent = body.floatingip
+    addresses = await associations.list_floating_ips(cloud)
     address = _require_among(cloud, addresses, key)
     every_port = await _check_port_and_list_all(cloud, sent.port_id)
+    # Undeclared fields may only repeat their current values. The view is read only if the body has such fields.
     sent.check(cloud, await _view(cloud, address) if sent.model_extra else None)
     port = _port_for(sent, every_port, others=[other for other in addresses if other is not address])
     if sent.description is not None:
         address = await associations.relabel(cloud, address, {pins.DESCRIPTION: sent.description})
     if port is not None:
         address = await _associate(cloud, address, port)
-        # A port that had no server may have got one meanwhile. In that case `_view` below reads the ports again.
+        # `every_port` is reused only if the port had a server. Another port may have got one since it was read.
         if port["device_id"]:
             return {"floatingip": _neutron_view(cloud, address, every_port)}
-    elif "port_id" in sent.model_fields_set or not sent.model_fields_set:
+    elif "port_id" in sent.model_fields_set or not sent.model_fields_set:  # an explicit null, or an empty change
         address = await associations.disassociate(cloud, address)
     return {"floatingip": await _view(cloud, address)}
 
@@ -138,7 +140,7 @@ async def create_nova_floating_ip(body: _NovaOrder, cloud: Caller) -> Json:
     pools = body.pool if isinstance(body.pool, list) else [body.pool]
     if body.pool and {external_network.NAME, external_network.ID}.isdisjoint(pools):
         raise refusals.invalid(_ONLY_EXTERNAL)
-    address = await _order(cloud, _Order(floating_network_id=external_network.ID))
+    address = await _allocate(cloud, _Order(floating_network_id=external_network.ID))
     return {"floating_ip": _nova_view(await _view(cloud, address))}
 
 
@@ -174,7 +176,7 @@ def _check_hosts_reported(cloud: Cloud) -> None:
         raise refusals.host_unreported()
 
 
-async def _order(cloud: Cloud, order: _Order) -> AddressShape:
+async def _allocate(cloud: Cloud, order: _Order) -> AddressShape:
     """Check an order, and take an address from the first pool that has one and reaches the port's server."""
     every_port = await _check_port_and_list_all(cloud, order.port_id)
     others = await associations.list_floating_ips(cloud) if order.port_id else []
@@ -188,33 +190,35 @@ async def _order(cloud: Cloud, order: _Order) -> AddressShape:
     if may_be_auto_ip and await external_network.has_router(cloud):
         problem = f"the server is in the network {networks.SHARED}, so it gets no floating IP automatically"
         raise refusals.invalid(f"{problem}: set `auto_ip: false`, or create a floating IP first and then associate it")
-    # The candidate pools: the one that `subnet_id` names, or else all.
-    pool_names = [pool.name for key, pool in pools.items() if not order.subnet_id or key == order.subnet_id]
-    return await _order_from_any(cloud, pool_names, order, port)
+    pool_names = [pools[order.subnet_id].name] if order.subnet_id else [pool.name for pool in pools.values()]
+    return await _allocate_from_any_pool(cloud, pool_names, order, port)
 
 
-async def _order_from_any(cloud: Cloud, pool_names: Sequence[str], order: _Order, port: Json | None) -> AddressShape:
+async def _allocate_from_any_pool(
+    cloud: Cloud, pool_names: Sequence[str], order: _Order, port: Json | None
+) -> AddressShape:
     """Take an address from one of the candidate pools."""
     has_server = port is not None and bool(port["device_id"])
     if len(pool_names) > 1 and not has_server:
         # There are several pools, and no server to choose by. Let the native API pick the pool that reaches the
         # customer's servers. It refuses if that does not single out one pool.
         try:
-            return await _order_from(cloud, None, order, port)
+            return await _allocate_from_pool(cloud, None, order, port)
         except Refusal as refusal:
             if refusal.status not in (HTTPStatus.BAD_REQUEST, HTTPStatus.CONFLICT):
                 raise
     # Try each pool in turn. Only the last one's conflict reaches the client.
     for name in pool_names[:-1]:
         try:
-            return await _order_from(cloud, name, order, port)
+            return await _allocate_from_pool(cloud, name, order, port)
         except Refusal as refusal:
             if refusal.status != HTTPStatus.CONFLICT:
                 raise
-    return await _order_from(cloud, pool_names[-1] if pool_names else None, order, port)
+    return await _allocate_from_pool(cloud, pool_names[-1] if pool_names else None, order, port)
 
 
-async def _order_from(cloud: Cloud, pool: str | None, order: _Order, port: Json | None) -> AddressShape:
+async def _allocate_from_pool(cloud: Cloud, pool: str | None, order: _Order, port: Json | None) -> AddressShape:
+    """Take an address and associate it with `port`, if any. With `pool` None, the native API chooses the pool."""
     labels = {pins.DESCRIPTION: order.description} if order.description else {}
     body = {"name": f"floating-{secrets.token_hex(4)}", "network": pool, "nat": True, "labels": labels}
     address = await cloud.api.call(AddressShape, "POST", "addresses", body)

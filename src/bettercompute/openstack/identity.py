@@ -29,7 +29,7 @@ _SERVICES: Final = {
     "volumev2": ("cinderv2", "/volume/v3"),
 }
 # For each sign-in method, the path of the field that holds our token.
-_SECRETS: Final = {"application_credential": ("secret",), "password": ("user", "password"), "token": ("id",)}
+_TOKEN_PATHS: Final = {"application_credential": ("secret",), "password": ("user", "password"), "token": ("id",)}
 _DOMAIN: Final = {"id": "default", "name": "Default"}
 # After this time a client signs in again, and gets the same token.
 _LIFETIME: Final = timedelta(days=1)
@@ -49,15 +49,16 @@ class _SignIn(RequestBody):
 async def issue_token(body: _SignIn, request: Request) -> JSONResponse:
     """Hand the caller's own token back, so that revoking it acts at once."""
     method, token = _credential(body.auth.identity)
-    cloud, now = await sign_in(request, token), datetime.now(UTC)
+    cloud = await sign_in(request, token)
+    now = datetime.now(UTC)
+    roles = ["reader"] if cloud.me.role == "viewer" else ["reader", "member"]
     account = {"id": cloud.project_id, "name": cloud.me.owner, "domain": _DOMAIN}
     expires_at = datetime.fromisoformat(cloud.me.expires_at) if cloud.me.expires_at else now + _LIFETIME
     token_body = {
         "methods": [method],
         "user": account,
         "project": account,
-        # Every token is a `reader`. All but read-only (`viewer`) tokens are also `member`.
-        "roles": [{"id": role, "name": role} for role in ["reader"] + ["member"] * (cloud.me.role != "viewer")],
+        "roles": [{"id": role, "name": role} for role in roles],
         "catalog": [_catalog_entry(cloud, kind) for kind in _SERVICES],
         "issued_at": _keystone_time(now),
         "expires_at": _keystone_time(min(expires_at, now + _LIFETIME)),
@@ -67,7 +68,7 @@ async def issue_token(body: _SignIn, request: Request) -> JSONResponse:
 
 def _credential(identity: Json) -> tuple[str, str]:
     """Return the sign-in method and the token in it."""
-    for method, path in _SECRETS.items():
+    for method, path in _TOKEN_PATHS.items():
         value: Any = identity.get(method)
         for name in path:
             value = value.get(name) if isinstance(value, dict) else None
@@ -78,15 +79,15 @@ def _credential(identity: Json) -> tuple[str, str]:
 
 def _catalog_entry(cloud: Cloud, kind: str) -> Json:
     name, path = _SERVICES[kind]
-    where = {"region": cloud.region, "region_id": cloud.region, "url": cloud.url + path}
-    return {"id": kind, "type": kind, "name": name, "endpoints": [{"id": kind, "interface": "public", **where}]}
+    location = {"region": cloud.region, "region_id": cloud.region, "url": cloud.url + path}
+    return {"id": kind, "type": kind, "name": name, "endpoints": [{"id": kind, "interface": "public", **location}]}
 
 
 def _keystone_time(time: datetime) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%S.000000Z")
 
 
-def _publish(path: str, **fields: str) -> None:
+def _add_version_routes(path: str, **fields: str) -> None:
     """Add the routes that describe a service's only version: at `path`, and as a list at the parent of `path`."""
 
     def described(request: Request) -> Json:
@@ -102,8 +103,8 @@ def _publish(path: str, **fields: str) -> None:
         return {"versions": {"values": versions} if path.startswith("/identity") else versions}
 
 
-_publish("/identity/v3", id="v3.14", status="stable")
-_publish("/compute/v2.1", id="v2.1", min_version="2.1", version="2.1")
-_publish("/image/v2", id="v2.0")
-_publish("/network/v2.0", id="v2.0")
-_publish("/volume/v3", id="v3.0", min_version="3.0", version="3.42")
+_add_version_routes("/identity/v3", id="v3.14", status="stable")
+_add_version_routes("/compute/v2.1", id="v2.1", min_version="2.1", version="2.1")
+_add_version_routes("/image/v2", id="v2.0")
+_add_version_routes("/network/v2.0", id="v2.0")
+_add_version_routes("/volume/v3", id="v3.0", min_version="3.0", version="3.42")

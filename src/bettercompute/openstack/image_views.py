@@ -71,7 +71,8 @@ def with_field(labels: dict[str, str], field: str, value: Any) -> dict[str, str]
 
 def minimal_view(cloud: Cloud, name: str, *, title: str, status: str, created_at: str) -> Json:
     """Return the minimal view of an image, with defaults for all other fields."""
-    key, created_at = image_id(name), f"{created_at[:19]}Z"
+    key = image_id(name)
+    created_at = f"{created_at[:19]}Z"  # Glance's times have whole seconds
     return {
         "id": key,
         "name": title,
@@ -99,7 +100,8 @@ def view(cloud: Cloud, image: ImageShape, prices: PricesShape | None) -> Json:
     """Return a stored image with its properties."""
     # A backup's own name says nothing about its system, so use the image that the system was installed from.
     system = _SYSTEM.match(image.system_image if image.backup_of else image.name)
-    properties = {"os_distro": image.os or (system and system[1]), "os_version": system and system[2]}
+    distro, version = system.groups() if system else ("", "")
+    properties = {"os_distro": image.os or distro, "os_version": version}
     properties["licences"] = ",".join(image.licences)
     if prices and image.licences:
         fee = sum(Decimal(prices.licences.get(licence, 0)) for licence in image.licences)

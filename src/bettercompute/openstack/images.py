@@ -61,12 +61,12 @@ def source_image_labels(image: ImageShape) -> dict[str, str]:
     return {pins.BACKUP: image.name, pins.BACKUP_TITLE: image.title, pins.BACKUP_SYSTEM: image.system_image} | hidden
 
 
-def is_saving(work: WorkflowShape) -> bool:
+def is_saving(workflow: WorkflowShape) -> bool:
     """Return whether a workflow is a running backup that will be listed as an image.
 
     That is a backup which the customer has requested and given a title.
     """
-    return work.by_customer and bool(work.image_title) and not work.ended_at
+    return workflow.by_customer and bool(workflow.image_title) and not workflow.ended_at
 
 
 def check_fits(image: ImageShape, sizes: PlanShape | InstanceShape) -> None:
@@ -82,7 +82,7 @@ def check_fits(image: ImageShape, sizes: PlanShape | InstanceShape) -> None:
 async def resolve_image(cloud: Cloud, reference: str) -> ImageShape:
     """Return the image that a request names by its id or address."""
     key = reference.rpartition("/")[2]
-    if (image := await _stored(cloud, key)) is None:
+    if (image := await _find_stored(cloud, key)) is None:
         raise refusals.unknown_reference("image", key)
     return image
 
@@ -92,18 +92,19 @@ async def list_images(cloud: Caller, listing: Listing, request: Request) -> Json
     """List the images that a server can be made from."""
     listing.take("member_status")  # nothing is shared, so it selects nothing
     listing.rename(tag="tags")
-    hidden, by_tag = listing.take("os_hidden").lower() == "true", bool(request.query_params.get("tag"))
-    found = [view for view, _ in await _listed(cloud, hidden=hidden, by_tag=by_tag)]
+    hidden = listing.take("os_hidden").lower() == "true"
+    by_tag = bool(request.query_params.get("tag"))
+    found = [view for view, _ in await _list_views_and_labels(cloud, hidden=hidden, by_tag=by_tag)]
     visibility = listing.take("visibility")
     page, next_url = listing.page(image for image in found if visibility in {"", "all", image["visibility"]})
-    more = {"next": next_url.removeprefix(f"{cloud.url}/image")} if next_url else {}
-    return {"images": page, "first": "/v2/images", "schema": "/v2/schemas/images", **more}
+    next_link = {"next": next_url.removeprefix(f"{cloud.url}/image")} if next_url else {}
+    return {"images": page, "first": "/v2/images", "schema": "/v2/schemas/images", **next_link}
 
 
 @router.get("/image/v2/images/{key}")
 async def show_image(key: str, cloud: Caller) -> Json:
     """Show an image. It may also be a backup in progress, or a removed image that a server still has."""
-    if (image := await _stored(cloud, key)) is not None:
+    if (image := await _find_stored(cloud, key)) is not None:
         return await _view(cloud, image)
     if is_uuid(key):
         async for instance in cloud.api.each(InstanceShape, "instances"):
@@ -115,8 +116,9 @@ async def show_image(key: str, cloud: Caller) -> Json:
 @router.patch("/image/v2/images/{key}")
 async def update_image(key: str, changes: list[_Change], cloud: Caller) -> Json:
     """Change the name, the tags or the properties of a backup."""
-    image = await _own(cloud, key)
-    title, labels, fields = image.title, dict(image.labels), image_views.fields_of(cloud, image)
+    image = await _require_own_backup(cloud, key)
+    title, labels = image.title, dict(image.labels)
+    glance_fields = image_views.fields_of(cloud, image)  # any other name in a change is a customer's property
     for change in changes:
         # The path is a JSON Pointer, which escapes `/` as `~1` and `~` as `~0`.
         name = change.path.removeprefix("/").replace("~1", "/").replace("~0", "~")
@@ -124,9 +126,10 @@ async def update_image(key: str, changes: list[_Change], cloud: Caller) -> Json:
             raise refusals.unsupported("changing a part of a field", "replace the whole field")
         if name == "name":
             title = change.value
-        elif name in fields:
-            if change.value != fields[name]:
-                labels, fields[name] = image_views.with_field(labels, name, change.value), change.value
+        elif name in glance_fields:
+            if change.value != glance_fields[name]:
+                labels = image_views.with_field(labels, name, change.value)
+                glance_fields[name] = change.value
         elif change.op == "remove":
             labels.pop(name, None)
         else:
@@ -140,14 +143,14 @@ async def update_image(key: str, changes: list[_Change], cloud: Caller) -> Json:
 @router.put("/image/v2/images/{key}/tags/{tag}", status_code=204)
 async def add_tag(key: str, tag: str, cloud: Caller) -> None:
     """Add a tag to a backup."""
-    image = await _own(cloud, key)
+    image = await _require_own_backup(cloud, key)
     await _relabel(cloud, image, image_views.with_field(image.labels, "tags", [*tags.from_labels(image.labels), tag]))
 
 
 @router.delete("/image/v2/images/{key}/tags/{tag}", status_code=204)
 async def remove_tag(key: str, tag: str, cloud: Caller) -> None:
     """Remove a tag from a backup."""
-    image = await _own(cloud, key)
+    image = await _require_own_backup(cloud, key)
     if tag not in (present := tags.from_labels(image.labels)):
         raise refusals.not_found("tag", tag)
     await _relabel(
@@ -159,7 +162,7 @@ async def remove_tag(key: str, tag: str, cloud: Caller) -> None:
 @router.delete("/compute/v2.1/images/{key}", status_code=204)
 async def delete_image(key: str, cloud: Caller) -> None:
     """Delete a backup. Cinder's volumes outlive their image, whereas ours read it at their first boot."""
-    image = await _own(cloud, key)
+    image = await _require_own_backup(cloud, key)
     async for volume in cloud.api.each(PoolVolumeShape, "volumes"):
         if volume.awaits_image and volume.image == image.name:
             problem = f"volume {volume.volume_id} gets its content from this image at its first boot"
@@ -171,20 +174,25 @@ async def delete_image(key: str, cloud: Caller) -> None:
 @router.get("/compute/v2.1/images/detail")
 async def list_images_as_nova(cloud: Caller, listing: Listing) -> Response:
     """List images for clients that do not ask Glance."""
-    found = (image_views.as_nova(cloud, view, labels) for view, labels in await _listed(cloud))
+    found = (image_views.as_nova(cloud, view, labels) for view, labels in await _list_views_and_labels(cloud))
     return listing.brief_or_detailed("images", found)
 
 
 @router.get("/compute/v2.1/images/{key}")
 async def show_image_as_nova(key: str, cloud: Caller) -> Json:
     """Show an image for clients that do not ask Glance."""
-    if (image := await _stored(cloud, key)) is not None:
+    if (image := await _find_stored(cloud, key)) is not None:
         return {"image": image_views.as_nova(cloud, image_views.fields_of(cloud, image), image.labels)}
     return {"image": image_views.as_nova(cloud, await show_image(key, cloud), {})}
 
 
-async def _listed(cloud: Cloud, *, hidden: bool = False, by_tag: bool = False) -> list[tuple[Json, Mapping[str, str]]]:
-    """Return the view and the labels of each image, also of those that are being saved."""
+async def _list_views_and_labels(
+    cloud: Cloud, *, hidden: bool = False, by_tag: bool = False
+) -> list[tuple[Json, Mapping[str, str]]]:
+    """Return the view and the labels of each image, also of those that are being saved.
+
+    `hidden` selects only the hidden images. `by_tag` says that the caller will filter the result by tag.
+    """
     # Servers first, so that an image that is finished meanwhile is not missed.
     servers = await cloud.api.every(InstanceShape, "instances")
     # Reversed, so that an older server overwrites a newer one.
@@ -195,19 +203,20 @@ async def _listed(cloud: Cloud, *, hidden: bool = False, by_tag: bool = False) -
         _as_known(image, oldest_server_by_image.get(image.name))
         for image in await cloud.api.every(ImageShape, "images")
     ]
-    prices, names = await _prices(cloud, stored), {image.name for image in stored}
+    prices = await _prices(cloud, stored)
+    stored_names = {image.name for image in stored}
     # A server's backup may be missing only because a restored database has forgotten it. Terraform's `most_recent`
     # would then pick an older image, and erase the server. So refuse until backup storage has been scanned.
-    missing = {name: server for name, server in oldest_server_by_image.items() if name not in names}
+    missing = {name: server for name, server in oldest_server_by_image.items() if name not in stored_names}
     if any(name == server.labels[pins.BACKUP] for name, server in missing.items()):
         await _check_scanned(cloud)
     if by_tag:
         _check_no_tags_lost([image for image in stored if image.name in oldest_server_by_image])
     found = [(image_views.view(cloud, image, prices), image.labels) for image in stored]
     found += [
-        (_unfinished(cloud, server, work), {})
+        (_unfinished_backup_view(cloud, server, workflow), {})
         for server in servers
-        if (work := server.workflow) and is_saving(work) and work.image not in names
+        if (workflow := server.workflow) and is_saving(workflow) and workflow.image not in stored_names
     ]
     return [(view, labels) for view, labels in found if view["os_hidden"] == hidden]
 
@@ -226,7 +235,7 @@ async def _check_scanned(cloud: Cloud) -> None:
         raise refusals.unavailable("we are checking our records of images after an outage: try again later")
 
 
-async def _stored(cloud: Cloud, key: str) -> ImageShape | None:
+async def _find_stored(cloud: Cloud, key: str) -> ImageShape | None:
     """Return the existing image with this id, as clients see it."""
     if is_uuid(key):
         async for image in cloud.api.each(ImageShape, "images"):
@@ -254,7 +263,9 @@ def _as_known(image: ImageShape, server: InstanceShape | None) -> ImageShape:
     title = image.title if image.backup_of and image.title else image.name
     is_hidden = image_views.is_hidden(image)
     if server is not None:
-        title, is_hidden = image_of(server)[1], is_hidden and pins.BACKUP_HIDDEN in server.labels
+        _, title = image_of(server)
+        is_hidden = is_hidden and pins.BACKUP_HIDDEN in server.labels
+    # A label by which the customer has hidden or shown the image comes last, so it wins.
     labels = image_views.with_field({}, "os_hidden", is_hidden) | image.labels
     return image.model_copy(update={"title": title, "labels": labels})
 
@@ -275,9 +286,9 @@ async def _relabel(cloud: Cloud, image: ImageShape, labels: Mapping[str, str], *
     await cloud.api.send("PATCH", f"images/{image.name}/labels", body)
 
 
-async def _own(cloud: Cloud, key: str) -> ImageShape:
+async def _require_own_backup(cloud: Cloud, key: str) -> ImageShape:
     """Return the customer's own backup with this id, or refuse: no other image can be changed."""
-    image = await _stored(cloud, key)
+    image = await _find_stored(cloud, key)
     if image is None:
         if (await show_image(key, cloud))["status"] == "saving":
             raise refusals.conflict("this image is still being saved: wait until it is active")
@@ -292,18 +303,21 @@ async def _image_of_server(cloud: Cloud, instance: InstanceShape, key: str) -> J
     name, title = image_of(instance)
     if image_id(name) == key:
         return image_views.minimal_view(cloud, name, title=title, status="deactivated", created_at=instance.created_at)
-    work = instance.workflow
-    if work is None or work.image is None or image_id(work.image) != key:
+    workflow = instance.workflow
+    if workflow is None or workflow.image is None or image_id(workflow.image) != key:
         return None
     # The caller did not find the image. Either the backup has finished since then, or the image has been deleted.
-    if work.state == "succeeded":
-        image = await _stored(cloud, key)
+    if workflow.state == "succeeded":
+        image = await _find_stored(cloud, key)
         return None if image is None else await _view(cloud, image)
-    return _unfinished(cloud, instance, work)
+    return _unfinished_backup_view(cloud, instance, workflow)
 
 
-def _unfinished(cloud: Cloud, instance: InstanceShape, work: WorkflowShape) -> Json:
+def _unfinished_backup_view(cloud: Cloud, instance: InstanceShape, workflow: WorkflowShape) -> Json:
     """Return the view of a backup that is still running or has failed."""
-    name, status = work.image or "", "killed" if work.ended_at else "saving"
-    created_at = work.started_at or instance.changed_at
-    return image_views.minimal_view(cloud, name, title=work.image_title or name, status=status, created_at=created_at)
+    name = workflow.image or ""
+    status = "killed" if workflow.ended_at else "saving"
+    created_at = workflow.started_at or instance.changed_at
+    return image_views.minimal_view(
+        cloud, name, title=workflow.image_title or name, status=status, created_at=created_at
+    )

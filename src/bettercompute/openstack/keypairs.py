@@ -55,7 +55,8 @@ async def list_keypairs(cloud: Caller) -> Json:
 @router.post("")
 async def create_keypair(body: _NewKeyPair, cloud: Caller) -> Json:
     """Save a public key, or make a pair, whose private half is only in this answer."""
-    name, public_key, private = body.keypair.name, body.keypair.public_key, {}
+    name, public_key = body.keypair.name, body.keypair.public_key
+    private: Json = {}
     if not name or "/" in name:  # the name must be usable in a URL path
         raise refusals.invalid("a key pair needs a name without a slash: give one")
     # Our native API does not refuse a key that is saved a second time. Two clients would then each think that they own
@@ -75,7 +76,7 @@ async def create_keypair(body: _NewKeyPair, cloud: Caller) -> Json:
 @router.get("/{name}")
 async def show_keypair(name: str, cloud: Caller) -> Json:
     """Show a key."""
-    key = await _existing(cloud, name)
+    key = await _require_key(cloud, name)
     # Nova's `id` is an integer. No route looks a key up by it, so the last 7 hex digits of our UUID will do.
     record = {"id": int(key.key_id[-7:], 16), "user_id": cloud.project_id, "deleted": False, "deleted_at": None}
     return {"keypair": {**_view(key), **record, "created_at": f"{key.created_at[:19]}.000000", "updated_at": None}}
@@ -84,14 +85,15 @@ async def show_keypair(name: str, cloud: Caller) -> Json:
 @router.delete("/{name}", status_code=202, response_class=Response)
 async def delete_keypair(name: str, cloud: Caller) -> None:
     """Remove a key. Servers keep it, and its name."""
-    await cloud.api.send("DELETE", f"ssh-keys/{quote((await _existing(cloud, name)).name, safe='')}")
+    key = await _require_key(cloud, name)
+    await cloud.api.send("DELETE", f"ssh-keys/{quote(key.name, safe='')}")
 
 
 async def _find(cloud: Cloud, name: str) -> SshKeyShape | None:
     return next((key for key in await cloud.api.every(SshKeyShape, "ssh-keys") if key.name == name), None)
 
 
-async def _existing(cloud: Cloud, name: str) -> SshKeyShape:
+async def _require_key(cloud: Cloud, name: str) -> SshKeyShape:
     if (key := await _find(cloud, name)) is None:
         raise refusals.not_found("key pair", name)
     return key

@@ -56,7 +56,9 @@ class _Listing:
 
     def page(self, items: Iterable[Json]) -> tuple[list[Json], str | None]:
         """Return the items that the query selects, and the address of the next page."""
-        limit, marker, chosen = self._limit, self.take("marker"), self._sorted(list(items))
+        limit = self._limit
+        marker = self.take("marker")  # the id of the previous page's last item
+        chosen = self._sorted(list(items))
         if marker:
             index = next((index for index, item in enumerate(chosen) if item["id"] == marker), None)
             if index is None:
@@ -122,11 +124,12 @@ class _Listing:
         return {name: item[name] for name in self._query.get("fields", item) if name in item}
 
     def _sorted(self, items: list[Json]) -> list[Json]:
+        # A query has `sort=KEY:DIRECTION,...`, of which only the first pair counts, or `sort_key` and `sort_dir`.
         key, _, direction = self.take("sort").partition(",")[0].partition(":")
         key, direction = key or self.take("sort_key"), direction or self.take("sort_dir")
         if key and items and not isinstance(items[0].get(key), str | int):
             raise refusals.unsupported(f"sorting by {shown(key)}", "sort by a field of the answer, such as name")
-        return sorted(items, key=lambda item: _rank(item.get(key)), reverse=direction == "desc") if key else items
+        return sorted(items, key=lambda item: _sort_key(item.get(key)), reverse=direction == "desc") if key else items
 
     @staticmethod
     def _is_filter(name: str, values: list[str], items: list[Json]) -> bool:
@@ -157,7 +160,7 @@ def _matches(value: Any, wanted: set[str]) -> bool:
     return wanted <= set(map(str, value)) if isinstance(value, list) else str(value) in wanted
 
 
-def _rank(value: Any) -> tuple[int, str]:
+def _sort_key(value: Any) -> tuple[int, str]:
     """Return a sort key under which numbers, strings and None can be compared."""
     return (value, "") if isinstance(value, int) else (0, str(value or ""))
 

@@ -62,7 +62,7 @@ async def replace_metadata(body: _Metadata, cloud: Caller, server: Server) -> Js
 @router.get("/{name:path}")
 async def show_item(name: str, server: Server) -> Json:
     """Show one item."""
-    return {"meta": {name: _value(server, name)}}
+    return {"meta": {name: _require_value(server, name)}}
 
 
 @router.put("/{name:path}")
@@ -76,11 +76,11 @@ async def set_item(name: str, body: _Item, cloud: Caller, server: Server) -> Jso
 @router.delete("/{name:path}", status_code=204)
 async def remove_item(name: str, cloud: Caller, server: Server) -> None:
     """Remove one item."""
-    _value(server, name)  # raises a 404 if the item does not exist
+    _require_value(server, name)
     await relabel(cloud, server, {}, remove=[name])
 
 
-def _value(server: InstanceShape, name: str) -> str:
+def _require_value(server: InstanceShape, name: str) -> str:
     if (value := pins.metadata_in(server.labels).get(name)) is None:
         raise refusals.not_found("item of metadata", name)
     return value

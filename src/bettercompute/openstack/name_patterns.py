@@ -14,7 +14,7 @@ from bettercompute.openstack import refusals
 __all__: list[str] = []
 
 # Splits a pattern into escaped characters, `.*` and single characters.
-_TOKENS: Final = re.compile(r"\\.|\.\*|.", re.DOTALL)
+_ELEMENTS: Final = re.compile(r"\\.|\.\*|.", re.DOTALL)
 # `is_like` wraps the text in these two characters, so that `^` and `$` match like ordinary characters. They are lone
 # surrogates, which no stored text contains.
 _ANCHORS: Final = {"^": "\ud800", "$": "\ud801"}
@@ -45,9 +45,9 @@ def is_like(text: str, pattern: str) -> bool:
 def _literals(pattern: str) -> tuple[str, ...]:
     """Return the literal pieces between a pattern's `.*`, which a text must contain in this order."""
     literals = [""]
-    for chunk in _TOKENS.findall(pattern):
-        if chunk == ".*":
+    for element in _ELEMENTS.findall(pattern):
+        if element == ".*":
             literals.append("")
         else:
-            literals[-1] += _ANCHORS.get(chunk, chunk[-1])  # `[-1]` drops the backslash of an escape
+            literals[-1] += _ANCHORS.get(element, element[-1])  # `[-1]` drops the backslash of an escape
     return tuple(filter(None, literals))

@@ -161,9 +161,11 @@ async def list_networks(cloud: Caller, listing: Listing, request: Request) -> Re
 @router.post("", status_code=201)
 async def create_network(body: _Body, cloud: Caller) -> Json:
     """Add a private network without a range. It is billed from now on."""
-    sent, filtered = body.network, body.network.port_security_enabled
+    sent = body.network
+    filtered = sent.port_security_enabled
     sent.check(cloud)
     payload = {
+        # The native API derives an empty `name` from the title.
         "name": "" if sent.name else f"unnamed-{secrets.token_hex(4)}",
         "title": _validated_name(sent.name or ""),
         "filtered": await security_groups.has_default_port_security(cloud) if filtered is None else filtered,
@@ -190,14 +192,17 @@ async def show_network(key: str, cloud: Caller, listing: Listing) -> Json:
 @router.put("/{key}")
 async def change_network(key: str, body: _Body, cloud: Caller) -> Json:
     """Change the name, the description, or the port security of later ports."""
-    network, sent = await _require_network(cloud, key), body.network
+    sent = body.network
+    network = await _require_network(cloud, key)
     sent.check(cloud, _view(cloud, network))
     if sent.mtu and sent.mtu != network.mtu:
         raise _mtu_error(network)
-    labels, title = {pins.DESCRIPTION: sent.description}, None
+    labels = {pins.DESCRIPTION: sent.description}
+    title = None
     if sent.name is not None:
         _check_may_be_named(network, sent.name)
-        labels[pins.UNNAMED], title = "" if sent.name else "true", _validated_name(sent.name)
+        title = _validated_name(sent.name)
+        labels[pins.UNNAMED] = "" if sent.name else "true"
     if (is_on := sent.port_security_enabled) is not None:
         # The label is needed only if it differs from the network's own setting. An empty value removes it.
         labels[_PORT_SECURITY] = "" if is_on == network.filtered else str(is_on).lower()

@@ -64,7 +64,7 @@ class _Attachment(RequestBody):
 
 class _Join(NamedTuple):
     network: PrivateNetworkShape
-    wish: str
+    request_item: str
     """The item for `join` in our native API: NETWORK[=ADDRESS][+OPTIONS]."""
     is_filtered: bool
     groups: list[str] | None = None
@@ -95,10 +95,11 @@ async def build_order_fields(
     private_only = bool(joins) and not shared
     if private_only and is_nat and await _predate_routers(cloud, joins):
         private_only = False
-    # The final None is the NIC in the shared network.
-    nic_groups = [join.groups for join in joins if join.is_filtered] + ([] if private_only else [None])
+    nic_groups = [join.groups for join in joins if join.is_filtered]
+    if not private_only:
+        nic_groups.append(None)  # the NIC in the shared network has no client-created port, and so no groups of its own
     firewalls = await _groups_for(cloud, groups, nic_groups)
-    fields: Json = {"join": [join.wish for join in joins], "private_only": private_only}
+    fields: Json = {"join": [join.request_item for join in joins], "private_only": private_only}
     fields |= {"firewalls": firewalls} if firewalls else {"allow": ["icmp"]}  # without any rule it would be open
     return fields, {key: name for join in joins for key, name in join.labels.items()}
 
@@ -111,7 +112,7 @@ def per_port_groups_error() -> refusals.Refusal:
 @router.get("")
 async def list_interfaces(cloud: Caller, server: Server) -> Json:
     """List a server's NICs."""
-    return {"interfaceAttachments": [_interface(port) for port in port_views.list_server_ports(cloud, server)]}
+    return {"interfaceAttachments": [_as_nova_interface(port) for port in port_views.list_server_ports(cloud, server)]}
 
 
 @router.post("")
@@ -122,22 +123,18 @@ async def attach_interface(body: _Attachment, cloud: Caller, server: Server) -> 
     join = await _join_for(cloud, Nic(uuid=sent.net_id, port=sent.port_id, fixed_ip=fixed_ip))
     if any(network.network_id == join.network.network_id for network in server.private_networks):
         raise refusals.unsupported("two ports of a server in one network")
-    # The port may have no groups of its own, the same groups as the server, or only `default`, which is what an empty
-    # list resolves to.
-    if join.groups not in (
-        None,
-        sorted(firewall.firewall_id for firewall in server.firewalls),
-        await security_groups.resolve_group_ids(cloud, []),
-    ):
+    server_groups = sorted(firewall.firewall_id for firewall in server.firewalls)
+    default_groups = await security_groups.resolve_group_ids(cloud, [])
+    if join.groups not in (None, server_groups, default_groups):
         raise per_port_groups_error()
-    labels = f"instances/{server.instance_id}/labels"
+    labels_path = f"instances/{server.instance_id}/labels"
     if join.labels:  # first, because a pin without its network does no harm
-        await cloud.api.send("PATCH", labels, {"set": join.labels})
+        await cloud.api.send("PATCH", labels_path, {"set": join.labels})
     try:
-        joined = await _connect(cloud, server, {"join": [join.wish]})
+        joined = await _change_networks(cloud, server, {"join": [join.request_item]})
     except refusals.Refusal as refusal:
         if join.labels and refusal.status < HTTPStatus.INTERNAL_SERVER_ERROR:  # after a 5xx, it may have joined
-            await cloud.api.send("PATCH", labels, {"remove": list(join.labels)})
+            await cloud.api.send("PATCH", labels_path, {"remove": list(join.labels)})
         raise
     await associations.sync_floating_ips_with_ports(cloud, joined, before=server)
     [port] = (
@@ -145,17 +142,14 @@ async def attach_interface(body: _Attachment, cloud: Caller, server: Server) -> 
         for candidate in port_views.list_server_ports(cloud, joined)
         if candidate["network_id"] == join.network.network_id
     )
-    return {"interfaceAttachment": _interface(port)}
+    return {"interfaceAttachment": _as_nova_interface(port)}
 
 
 @router.get("/{port}")
 async def show_interface(port: str, cloud: Caller, server: Server) -> Json:
     """Show a server's NIC."""
-    return {
-        "interfaceAttachment": _interface(
-            find_by_id_or_404(port_views.list_server_ports(cloud, server), port, noun="port")
-        )
-    }
+    view = find_by_id_or_404(port_views.list_server_ports(cloud, server), port, noun="port")
+    return {"interfaceAttachment": _as_nova_interface(view)}
 
 
 @router.delete("/{port}")
@@ -165,16 +159,16 @@ async def detach_interface(port: str, cloud: Caller, server: Server) -> Response
     nic = next((network for network in server.private_networks if network.network_id == network_id), None)
     if nic is None:
         raise refusals.unsupported(f"a server without the network {networks.SHARED}")
-    left = await _connect(cloud, server, {"leave": [nic.name]})
-    await associations.sync_floating_ips_with_ports(cloud, left, before=server, detached=port)
-    if stale := [
+    changed_server = await _change_networks(cloud, server, {"leave": [nic.name]})
+    await associations.sync_floating_ips_with_ports(cloud, changed_server, before=server, detached=port)
+    if stale_labels := [
         key for key in server.labels if key == pins.network(nic.name) or key.startswith(pins.port_label_prefix(port))
     ]:
-        await cloud.api.send("PATCH", f"instances/{server.instance_id}/labels", {"remove": stale})
+        await cloud.api.send("PATCH", f"instances/{server.instance_id}/labels", {"remove": stale_labels})
     return Response(status_code=202)
 
 
-async def _connect(cloud: Cloud, server: InstanceShape, change: Json) -> InstanceShape:
+async def _change_networks(cloud: Cloud, server: InstanceShape, change: Json) -> InstanceShape:
     try:
         return await cloud.api.call(InstanceShape, "PATCH", f"instances/{server.instance_id}", change)
     except refusals.Refusal as refusal:
@@ -193,7 +187,8 @@ async def _join_for(cloud: Cloud, nic: Nic) -> _Join:
             raise refusals.invalid(f"the port {nic.port} has another network or IP address: give only the port")
         network = await networks.require_network_from_body(cloud, port.network_id)
         await shared_addresses.check_pairs(cloud, port_views.build_reserved_port(cloud, port, network, None), network)
-        is_filtered, options = port_views.has_port_security(port, network), port.labels.get(port_views.OPTIONS, "")
+        is_filtered = port_views.has_port_security(port, network)
+        options = port.labels.get(port_views.OPTIONS, "")
         return _Join(
             network, f"{network.name}={port.address}{options}", is_filtered, port.firewalls if is_filtered else None
         )
@@ -249,8 +244,11 @@ async def _groups_for(cloud: Cloud, names: Sequence[str], nic_groups: Sequence[l
     return groups
 
 
-def _interface(port: Json) -> Json:
-    names = {"port_id": "id", "net_id": "network_id", "mac_addr": "mac_address", "port_state": "status"}
-    return {"fixed_ips": port["fixed_ips"]} | {
-        nova_field: port[neutron_field] for nova_field, neutron_field in names.items()
+def _as_nova_interface(port: Json) -> Json:
+    return {
+        "fixed_ips": port["fixed_ips"],
+        "port_id": port["id"],
+        "net_id": port["network_id"],
+        "mac_addr": port["mac_address"],
+        "port_state": port["status"],
     }

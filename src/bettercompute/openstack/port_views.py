@@ -41,16 +41,19 @@ def list_server_ports(cloud: Cloud, server: InstanceShape) -> list[Json]:
             "status": "ACTIVE" if server.state in {"running", "stopping"} else "DOWN",
         }
 
-    found, groups = [], security_groups.port_security_fields(server)
+    found = []
+    security_fields = security_groups.port_security_fields(server)
     if not server.private_only:
         public = {address: networks.SHARED_SUBNETS[6 if ":" in address else 4] for address in server.addresses}
-        found.append(port(networks.SHARED_ID, server.mac_address, public) | groups)
+        found.append(port(networks.SHARED_ID, server.mac_address, public) | security_fields)
     for nic in _private_nics(server):
         interface = IPv4Interface(nic.address)
         private = {str(interface.ip): networks.subnet_id(nic.network_id, str(interface.network))}
         view = port(nic.network_id, nic.mac_address, private, key=nic.reservation_id)
         allowed = [address.removesuffix("/32") for address in nic.allowed_addresses]
-        found.append(view | groups | _pairs(allowed, nic.mac_address) if nic.filtered else view)
+        if nic.filtered:
+            view |= security_fields | _pairs(allowed, nic.mac_address)
+        found.append(view)
     return found
 
 
@@ -113,12 +116,11 @@ def addresses_of(instance: InstanceShape) -> dict[str, list[Json]]:
         name = instance.labels.get(pins.network(nic.name), nic.name)
         ports.append((name, nic.mac_address, [nic.address.partition("/")[0]]))
     found: dict[str, list[Json]] = {}
-    for name, mac_address, addresses in ports:
-        # `found` is empty only for the first port.
-        floating = [
-            _address(address.address, mac_address, "floating") for address in instance.floating_addresses if not found
-        ]
-        found.setdefault(name, []).extend([*(_address(address, mac_address) for address in addresses), *floating])
+    for index, (name, mac_address, addresses) in enumerate(ports):
+        views = [_address(address, mac_address) for address in addresses]
+        if index == 0:
+            views += [_address(floating.address, mac_address, "floating") for floating in instance.floating_addresses]
+        found.setdefault(name, []).extend(views)
     return found
 
 

@@ -84,7 +84,8 @@ async def list_all_ports(cloud: Cloud, servers: Sequence[InstanceShape] | None =
 @router.get("/ports")
 async def list_ports(cloud: Caller, listing: Listing, request: Request) -> Response:
     """List ports. Ansible asks for those of each server, so that reads only one."""
-    devices, wanted = (request.query_params.getlist(name) for name in ("device_id", "fixed_ips"))
+    devices = request.query_params.getlist("device_id")
+    wanted = request.query_params.getlist("fixed_ips")  # each is `ip_address=...` or `subnet_id=...`
     if listing.take("fixed_ips") and not all(item.startswith(("ip_address=", "subnet_id=")) for item in wanted):
         raise refusals.unsupported("this filter of fixed_ips", "give ip_address or subnet_id")
     if len(devices) == 1 and (server := await cloud.api.find(InstanceShape, "instances", devices[0])):
@@ -106,7 +107,8 @@ async def create_port(body: _NewPort, cloud: Caller) -> Json:
     network = await networks.require_network_with_subnet(cloud, sent.network_id)
     [fixed_ip] = sent.fixed_ips or [_FixedIp()]
     default_port = {"port_security_enabled": networks.has_port_security(network), "allowed_address_pairs": []}
-    options = _options(sent, default_port)
+    options = _join_options_after(sent, default_port)
+    # A request that leaves `security_groups` out gets the group `default`, whereas an empty list means no groups.
     has_groups = options != "+unfiltered" and sent.security_groups != []
     payload = {
         "network": network.name,
@@ -134,13 +136,14 @@ async def show_port(key: str, cloud: Caller, listing: Listing) -> Json:
 @router.put("/ports/{key}")
 async def change_port(key: str, body: _PortChange, cloud: Caller) -> Json:
     """Change a port's name, groups, port security or allowed addresses. No guest is restarted."""
-    port, sent = await _require_port(cloud, key), body.port
+    sent = body.port
+    port = await _require_port(cloud, key)
     sent.check(cloud, port)
     _check_fixed_ips_unchanged(sent, port)
     reserved = await cloud.api.find(ReservedAddressShape, port_views.RESERVED, key)
     if port["device_owner"] == routers.DEVICE_OWNER:
         raise _built_in_port_error(key)
-    options = _options(sent, port)
+    options = _join_options_after(sent, port)
     await shared_addresses.check_change(cloud, port, [item.model_dump() for item in sent.allowed_address_pairs or ()])
     # A server's own firewall rules are shown as a pseudo security group that has the server's id. A client may send
     # that id back, so drop it. `groups` is None if the request leaves the groups unchanged.
@@ -200,7 +203,7 @@ tags.add_routes(router, "/ports/{key}", _labels, _set_labels)
 async def _views(
     cloud: Cloud, servers: Sequence[InstanceShape], reserved: Sequence[ReservedAddressShape] | None = None
 ) -> list[Json]:
-    """Return the ports of some servers, and those of some or all reserved addresses."""
+    """Return the ports of `servers` and of the `reserved` addresses. None means all reserved addresses."""
     found = {port["id"]: port for server in servers for port in port_views.list_server_ports(cloud, server)}
     if reserved is None:
         reserved = await cloud.api.every(ReservedAddressShape, port_views.RESERVED)
@@ -261,7 +264,7 @@ def _built_in_port_error(key: str) -> refusals.Refusal:
     return refusals.conflict(f"the port {key} is a part of its server or router: change or detach it there")
 
 
-def _options(sent: _Change, port: Json) -> str:
+def _join_options_after(sent: _Change, port: Json) -> str:
     """Return the options of `join` that a port has after a change."""
     pairs = sent.allowed_address_pairs
     if pairs is None:
@@ -282,9 +285,10 @@ def _options(sent: _Change, port: Json) -> str:
 
 
 async def _change_nic(cloud: Cloud, server: InstanceShape, port: Json, options: str, groups: list[str] | None) -> None:
+    """Apply a port's new options and groups to its server. `groups` is None if they are unchanged."""
     change: Json = {}
-    # An empty change yields the port's current options.
-    if options != _options(_Change(), port):
+    current_options = _join_options_after(_Change(), port)
+    if options != current_options:
         nic = next((network for network in server.private_networks if network.network_id == port["network_id"]), None)
         if nic is None:
             raise refusals.unsupported(f"changing port security or allowed addresses in the network {networks.SHARED}")

@@ -172,8 +172,8 @@ def _limits(found: _Quotas) -> Json:
     return {name: quota.limit for name, quota in found.items()}
 
 
-def _usage(found: _Quotas, field: str) -> Json:
-    return {name: {"limit": quota.limit, field: quota.used, "reserved": 0} for name, quota in found.items()}
+def _usage(found: _Quotas, usage_field: str) -> Json:
+    return {name: {"limit": quota.limit, usage_field: quota.used, "reserved": 0} for name, quota in found.items()}
 
 
 def _absolute(found: _Quotas, **fields: tuple[str, ...]) -> Json:

@@ -109,15 +109,13 @@ async def show_router(key: str, cloud: Caller, listing: Listing) -> Json:
 @router.put("/{key}")
 async def change_router(key: str, body: _Body, cloud: Caller) -> Json:
     """Change the name or the description, or set or clear the gateway."""
-    found, labels = await _get_router(cloud, key), body.router.labels()
+    found = await _get_router(cloud, key)
+    labels = body.router.labels()
     body.router.check(cloud, _view(cloud, found))
     # None: the request does not mention the gateway. An empty label: it clears the gateway.
     nat = None if labels[_GATEWAY] is None else bool(labels[_GATEWAY])
-    return {
-        "router": _view(
-            cloud, await _change(cloud, found, {**pins.build_label_request(labels, title=body.router.name), "nat": nat})
-        )
-    }
+    change = {**pins.build_label_request(labels, title=body.router.name), "nat": nat}
+    return {"router": _view(cloud, await _change(cloud, found, change))}
 
 
 @router.delete("/{key}", status_code=204)
@@ -147,8 +145,8 @@ async def remove_interface(key: str, body: _Interface, cloud: Caller) -> Json:
     if not (given_ids := pins.drop_empty_labels(body.model_dump())):
         raise refusals.invalid("the interface is not named: give subnet_id or port_id")
     for subnet in _subnets_of(found, await cloud.api.every(PrivateNetworkShape, networks.PATH)):
-        # The interface must match each id that the client gave.
-        if given_ids.items() <= (interface := _interface(cloud, found, subnet)).items():
+        interface = _interface(cloud, found, subnet)
+        if given_ids.items() <= interface.items():  # the interface matches each id that the client gave
             # An empty network detaches the subnet.
             await _change(cloud, found, {"network": "", "subnet": subnet.shape.range})
             return interface
@@ -178,14 +176,14 @@ async def _change(cloud: Cloud, found: RouterShape, change: Json) -> RouterShape
 
 
 def _subnets_of(found: RouterShape, all_networks: Sequence[PrivateNetworkShape]) -> list[Subnet]:
-    every = (
+    network_subnets = (
         Subnet(network, subnet)
         for network in all_networks
         if network.network_id == found.network_id
         for subnet in network.subnets
     )
     # A router without `ranges` serves all subnets of its network.
-    return [candidate for candidate in every if not found.ranges or candidate.shape.range in found.ranges]
+    return [subnet for subnet in network_subnets if not found.ranges or subnet.shape.range in found.ranges]
 
 
 def _interface(cloud: Cloud, found: RouterShape, subnet: Subnet) -> Json:

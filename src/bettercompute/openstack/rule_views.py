@@ -84,7 +84,8 @@ class TrafficMatch(BaseModel):
             return f"firewall{self.ethertype[-1]}:{names[self.remote_group_id]}"
         prefix = self.remote_ip_prefix or ANY_ADDRESS_CIDRS[self.ethertype]
         with contextlib.suppress(ValueError):
-            if f"IPv{(network := ipaddress.ip_network(prefix, strict=False)).version}" == self.ethertype:
+            network = ipaddress.ip_network(prefix, strict=False)
+            if f"IPv{network.version}" == self.ethertype:
                 return str(network)
         raise refusals.invalid(f"{shown(prefix)} is no {self.ethertype} prefix: correct it, or the ethertype")
 
@@ -127,30 +128,34 @@ def split_by_ip_version(group_id: str, stored: str, names: GroupNames) -> Iterat
     """Yield Neutron's rules for one of ours: two, if that is for both IP versions."""
     service, _, peer = stored.removeprefix(_OUT).partition("@")
     protocol, _, detail = service.partition("/")
-    if protocol == "ip":
+    if protocol == "ip":  # a protocol by its number, as in `ip/47`
         protocol, detail = detail, ""
+    # The detail is `TYPE[:CODE]` for ICMP, and otherwise `PORT[-PORT]`. Neutron keeps both in its two port fields.
     first, _, last = detail.partition(":" if protocol == "icmp" else "-")
     if protocol != "icmp":
         last = last or first
     kind, _, name = peer.partition(":")
     if kind.startswith("firewall"):
-        remote = next((key for key in names if names[key] == name), None)
-        if remote is None:
+        remote_group_id = next((key for key in names if names[key] == name), None)
+        if remote_group_id is None:
             return  # A restored database has forgotten that group, so the rule admits nobody.
-        version, peer = kind.removeprefix("firewall"), ""
+        remote_prefix = None
+        version = kind.removeprefix("firewall")
     else:
-        remote, version = None, peer and str(ipaddress.ip_network(peer).version)
+        remote_group_id = None
+        remote_prefix = peer or None
+        version = str(ipaddress.ip_network(peer).version) if peer else ""
     # `version` is "4", "6", or empty for both IP versions.
     for ethertype in (family for family in ANY_ADDRESS_CIDRS if family.endswith(version)):
-        plain = TrafficMatch(
+        traffic = TrafficMatch(
             ethertype=ethertype,
             protocol=None if protocol == "all" else protocol,
             port_range_min=int(first) if first else None,
             port_range_max=int(last) if last else None,
-            remote_ip_prefix=peer or None,
-            remote_group_id=remote,
+            remote_ip_prefix=remote_prefix,
+            remote_group_id=remote_group_id,
         )
-        yield Rule(group_id, plain.text(names, direction=_direction(stored)), stored, plain, "")
+        yield Rule(group_id, traffic.text(names, direction=_direction(stored)), stored, traffic, description="")
 
 
 def _direction(text: str) -> str:

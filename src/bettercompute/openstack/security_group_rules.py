@@ -50,8 +50,8 @@ async def list_rules(cloud: Caller, listing: Listing) -> Response:
 @router.post("", status_code=201)
 async def create_rules(body: _NewRules, cloud: Caller) -> Json:
     """Add a rule, or several to one group: all or none."""
-    made = await add(cloud, [*filter(None, [body.security_group_rule]), *body.security_group_rules])
-    return {"security_group_rules": made} if body.security_group_rules else {"security_group_rule": made[0]}
+    created = await add(cloud, [*filter(None, [body.security_group_rule]), *body.security_group_rules])
+    return {"security_group_rules": created} if body.security_group_rules else {"security_group_rule": created[0]}
 
 
 @router.get("/{key}")
@@ -72,23 +72,23 @@ async def delete_rule(key: str, cloud: Caller) -> None:
         await _delete(cloud, key)  # another request has just deleted it, or its twin of the other IP version
 
 
-async def add(cloud: Cloud, asked: Sequence[NewRule]) -> list[Json]:
+async def add(cloud: Cloud, new_rules: Sequence[NewRule]) -> list[Json]:
     """Add rules to one group, and return them."""
-    if len({rule.security_group_id for rule in asked}) != 1:
+    if len({rule.security_group_id for rule in new_rules}) != 1:
         raise refusals.invalid("a request adds rules to one security group: send at least one, and all for that group")
-    group = await security_groups.get(asked[0].security_group_id, cloud)
-    # `gets_one`: a new rule refers to a remote group, so the names of all groups are needed.
+    group = await security_groups.get(new_rules[0].security_group_id, cloud)
     names = await security_groups.find_remote_group_names(
-        cloud, group, gets_one=any(rule.remote_group_id for rule in asked)
+        cloud, group, gets_one=any(rule.remote_group_id for rule in new_rules)
     )
-    existing, added = {rule.text for rule in rule_views.rules_of(group, names)}, []
-    for rule in asked:
+    existing = {rule.text for rule in rule_views.rules_of(group, names)}
+    added = []
+    for rule in new_rules:
         rule.check(cloud)
         if (text := rule.text(names, direction=rule.direction)) in existing:
             raise refusals.conflict(f"the security group has the rule {text} already")
         existing.add(text)
         traffic = TrafficMatch(**rule.model_dump(include=set(TrafficMatch.model_fields)))
-        added.append(Rule(group.firewall_id, text, text, traffic, rule.description or ""))
+        added.append(Rule(group.firewall_id, text, stored=text, traffic=traffic, description=rule.description or ""))
     await security_groups.change(cloud, group, {"add_rules": list(map(_native_rule, added)), "only_new": True})
     return [rule.view(cloud) for rule in added]
 

@@ -84,7 +84,7 @@ async def create_group(body: GroupBody, cloud: Caller) -> Json:
     sent.check(cloud)
     _check_not_default(sent.name)
     # Create `default` first. Otherwise a group with a title such as `Default` would get the native name `default`.
-    await _with_default(cloud)
+    await _ensure_default_and_list(cloud)
     group = {"title": sent.name or "", "description": sent.description or ""}
     return {"security_group": _view(cloud, await cloud.api.call(FirewallShape, "POST", "firewalls", group), {})}
 
@@ -95,15 +95,16 @@ async def show_group(key: str, cloud: Caller) -> Json:
     if group := await cloud.api.find(FirewallShape, "firewalls", key):
         return {"security_group": _view(cloud, require_up_to_date(group), await find_remote_group_names(cloud, group))}
     server = await cloud.api.find(InstanceShape, "instances", key)
-    if server is None or server.state == "deleted" or (own := await build_pseudo_group(cloud, server)) is None:
+    if server is None or server.state == "deleted" or (pseudo_group := await build_pseudo_group(cloud, server)) is None:
         raise refusals.not_found("security group", key)
-    return {"security_group": own}
+    return {"security_group": pseudo_group}
 
 
 @router.put("/{key}")
 async def update_group(body: GroupBody, cloud: Caller, group: _Group) -> Json:
     """Change the name or the description."""
-    sent, peers = body.security_group, await find_remote_group_names(cloud, group)
+    sent = body.security_group
+    peers = await find_remote_group_names(cloud, group)
     sent.check(cloud, _view(cloud, group, peers))
     title = None if sent.name == name_of(group) else sent.name
     if title is not None:
@@ -144,15 +145,17 @@ tags.add_routes(router, "/{key}", _labels, _set_labels)
 
 def of_server(server: InstanceShape) -> list[Json]:
     """Return the groups that a server shows. Ports that are open without a group count as a further one."""
-    names = [*map(name_of, server.firewalls), *([_PSEUDO_GROUP_NAME] if _own_rules(server) else [])]
+    names = [*map(name_of, server.firewalls), *([_PSEUDO_GROUP_NAME] if _pseudo_group_rules(server) else [])]
     return [{"name": name} for name in names]
 
 
 async def build_pseudo_group(cloud: Cloud, server: InstanceShape) -> Json | None:
     """Return the pseudo group for ports that no group opens. It has the server's id. None: no such ports."""
-    if not (texts := _own_rules(server)):
+    if not (texts := _pseudo_group_rules(server)):
         return None
-    key, names = server.instance_id, names_of(await list_all_groups(cloud))
+    key = server.instance_id
+    names = names_of(await list_all_groups(cloud))
+    # Neutron blocks what no rule allows, so a server without a group needs a rule that shows its outbound traffic.
     texts = texts if server.firewalls else ["out:all", *texts]
     rules = [rule.view(cloud) for text in texts for rule in rule_views.split_by_ip_version(key, text, names)]
     named = {"id": key, "name": _PSEUDO_GROUP_NAME, "description": "They change in our portal or our own API."}
@@ -165,7 +168,7 @@ def port_security_fields(server: InstanceShape) -> Json:
         return {"port_security_enabled": False, "security_groups": []}
     ids = [
         *(firewall.firewall_id for firewall in server.firewalls),
-        *([server.instance_id] if _own_rules(server) else []),
+        *([server.instance_id] if _pseudo_group_rules(server) else []),
     ]
     return {"port_security_enabled": True, "security_groups": ids}
 
@@ -206,7 +209,7 @@ def require_up_to_date(group: FirewallShape) -> FirewallShape:
 
 async def list_all_groups(cloud: Cloud) -> list[FirewallShape]:
     """Return all groups. Refuse while a restored database lacks a group or its last change."""
-    return list(map(require_up_to_date, await _with_default(cloud)))
+    return list(map(require_up_to_date, await _ensure_default_and_list(cloud)))
 
 
 async def change(cloud: Cloud, group: FirewallShape, fields: Json) -> FirewallShape:
@@ -216,7 +219,7 @@ async def change(cloud: Cloud, group: FirewallShape, fields: Json) -> FirewallSh
 
 async def resolve_group_ids(cloud: Cloud, names: Sequence[str]) -> list[str]:
     """Return the ids of the groups with these names or ids. Empty `names` selects the group `default`."""
-    groups = await _with_default(cloud)
+    groups = await _ensure_default_and_list(cloud)
     ids = []
     for name in dict.fromkeys(names or [_DEFAULT]):
         if (key := _id_among(groups, name)) is None:
@@ -225,7 +228,8 @@ async def resolve_group_ids(cloud: Cloud, names: Sequence[str]) -> list[str]:
                 raise refusals.unknown_reference("security group", name)
         # `key` is None only if `default` could not be created. The order is then refused for the same reason.
         ids.append(key or _DEFAULT)
-    check_count(ids := list(dict.fromkeys(ids)))
+    ids = list(dict.fromkeys(ids))  # a request may name one group twice, by its name and by its id
+    check_count(ids)
     return ids
 
 
@@ -291,7 +295,7 @@ def _is_unfiltered(server: InstanceShape) -> bool:
     return not server.firewalls and server.inbound is not None and server.inbound.open == ["all"]
 
 
-def _own_rules(server: InstanceShape) -> list[str]:
+def _pseudo_group_rules(server: InstanceShape) -> list[str]:
     """Return the rules that are open on a server without a group. Omit ICMP, which reaches closed servers too."""
     if server.inbound is None:
         return []
@@ -303,7 +307,7 @@ def _own_rules(server: InstanceShape) -> list[str]:
     return [text for text in server.inbound.open if text != "icmp"]
 
 
-async def _with_default(cloud: Cloud) -> list[FirewallShape]:
+async def _ensure_default_and_list(cloud: Cloud) -> list[FirewallShape]:
     """Return all groups, after creating `default` if it is missing and the caller may create it.
 
     Refuses while a restored database lacks one of the customer's groups.
@@ -325,10 +329,9 @@ async def _with_default(cloud: Cloud) -> list[FirewallShape]:
 
 
 def _id_among(groups: Sequence[_Named], name: str) -> str | None:
-    found = [group for group in groups if group.firewall_id == name] or [
-        group for group in groups if name_of(group) == name
-    ]
-    if found[1:]:
+    by_id = [group for group in groups if group.firewall_id == name]
+    found = by_id or [group for group in groups if name_of(group) == name]
+    if len(found) > 1:
         raise refusals.conflict(
             f"several security groups have the name {shown(name)}: give an id, or delete the others"
         )

@@ -19,7 +19,7 @@ from bettercompute.openstack.server_views import Server
 __all__: list[str] = []
 
 
-async def _without_conflicts() -> AsyncIterator[None]:
+async def _conflicts_as_bad_requests() -> AsyncIterator[None]:
     """Nova answers 400 where Neutron answers 409."""
     try:
         yield
@@ -29,7 +29,7 @@ async def _without_conflicts() -> AsyncIterator[None]:
         raise
 
 
-router = APIRouter(prefix="/compute/v2.1", dependencies=[Depends(_without_conflicts)])
+router = APIRouter(prefix="/compute/v2.1", dependencies=[Depends(_conflicts_as_bad_requests)])
 
 
 class _Rule(RequestBody):
@@ -139,14 +139,13 @@ def _rule_view(rule: Json, names: dict[str, str]) -> Json:
     ports = [-1 if port is None and protocol else port for port in (rule["port_range_min"], rule["port_range_max"])]
     if ports == [-1, -1] and protocol.lower() in {"tcp", "udp"}:
         ports = [1, 65_535]
+    ip_range = {} if peer else {"cidr": rule["remote_ip_prefix"] or rule_views.ANY_ADDRESS_CIDRS[rule["ethertype"]]}
     return {
         "id": rule["id"],
         "parent_group_id": rule["security_group_id"],
         "ip_protocol": protocol,
         "from_port": ports[0],
         "to_port": ports[1],
-        "ip_range": {}
-        if peer
-        else {"cidr": rule["remote_ip_prefix"] or rule_views.ANY_ADDRESS_CIDRS[rule["ethertype"]]},
+        "ip_range": ip_range,
         "group": {"name": names[peer], "tenant_id": rule["tenant_id"]} if peer else {},
     }

@@ -58,7 +58,7 @@ class _Rebuild(ServerFields):
     def labels(self) -> dict[str, str]:
         return pins.validate_metadata(self.metadata or {}) | pins.drop_empty_labels(self.access_labels())
 
-    def replaced(self, server: InstanceShape) -> list[str]:
+    def replaced_keys(self, server: InstanceShape) -> list[str]:
         """Return the keys of the labels that the rebuild removes, unless it sets them."""
         return [*self.access_labels(), *(() if self.metadata is None else pins.metadata_in(server.labels))]
 
@@ -149,16 +149,15 @@ async def _rebuild(cloud: Cloud, server: InstanceShape, sent: _Rebuild) -> Respo
         kept = await _rebuild_without_erasing(cloud, server, image, sent)
         return JSONResponse({"server": server_views.brief_view(cloud, kept)}, 202)
     images.check_fits(image, server)
-    labels, stale = sent.labels() | images.source_image_labels(image), [*pins.BACKUP_LABELS, *sent.replaced(server)]
+    labels = sent.labels() | images.source_image_labels(image)
+    stale = [*pins.BACKUP_LABELS, *sent.replaced_keys(server)]
     # Set the labels first: they may be refused, and that must not happen after the rebuild has discarded the disk.
     relabelled = await relabel(cloud, server, labels, remove=stale, title=sent.name or None)
     try:
-        path, body = (
-            f"instances/{server.instance_id}/rebuild",
-            {"image": image.name, "password": sent.password or None},
-        )
-        rebuilt = await cloud.api.call(InstanceShape, "POST", path, body)
+        body = {"image": image.name, "password": sent.password or None}
+        rebuilt = await cloud.api.call(InstanceShape, "POST", f"instances/{server.instance_id}/rebuild", body)
     except refusals.Refusal:
+        # Put the former labels and title back. `relabel` removes only those keys that it does not also set.
         await relabel(cloud, server, server.labels, remove=relabelled.labels, title=server.title)
         raise
     return JSONResponse({"server": server_views.brief_view(cloud, rebuilt)}, 202)
@@ -184,7 +183,7 @@ async def _rebuild_without_erasing(
         raise refusals.invalid(f"a server that boots from a volume cannot be rebuilt with another image: {fix}")
     if sent.password:
         raise refusals.unsupported("a new password in a rebuild that keeps the disk", "set it in the portal")
-    return await relabel(cloud, server, sent.labels(), remove=sent.replaced(server), title=sent.name or None)
+    return await relabel(cloud, server, sent.labels(), remove=sent.replaced_keys(server), title=sent.name or None)
 
 
 async def _show_console(cloud: Cloud, server: InstanceShape, sent: _Console) -> Response:

@@ -102,7 +102,8 @@ def _with_workflow_task(status: Status, instance: InstanceShape) -> Status:
 def view(cloud: Cloud, instance: InstanceShape) -> Json:
     """Return a server."""
     status = status_of(instance)
-    groups, tagged = security_groups.of_server(instance), tags.from_labels(instance.labels)
+    groups = security_groups.of_server(instance)
+    server_tags = tags.from_labels(instance.labels)
     fault = {"code": 500, "message": instance.message or instance.reason or instance.state}
     return {
         **_basics(cloud, instance),
@@ -110,7 +111,7 @@ def view(cloud: Cloud, instance: InstanceShape) -> Json:
         "key_name": instance.labels.get(pins.KEY, next(iter(instance.ssh_key_names), "")) or None,
         "config_drive": "",
         **({"security_groups": groups} if groups else {}),
-        **({"tags": tagged} if tagged else {}),  # version 2.1 lacks the field
+        **({"tags": server_tags} if server_tags else {}),  # version 2.1 lacks the field
         "OS-EXT-AZ:availability_zone": _zone_of(instance) or cloud.region,
         "OS-EXT-STS:vm_state": status.vm_state,
         "OS-EXT-STS:task_state": status.task,
@@ -130,7 +131,9 @@ def brief_view(cloud: Cloud, instance: InstanceShape) -> Json:
 
 
 def _basics(cloud: Cloud, instance: InstanceShape) -> Json:
-    flavor_id, image_id = flavors.flavor_id(instance), image_views.image_id(images.image_of(instance)[0])
+    flavor_id = flavors.flavor_id(instance)
+    image_name, _ = images.image_of(instance)
+    image_id = image_views.image_id(image_name)
     return {
         "id": instance.instance_id,
         "name": instance.title or instance.name,
@@ -151,16 +154,18 @@ def _basics(cloud: Cloud, instance: InstanceShape) -> Json:
 def _zone_of(instance: InstanceShape) -> str | None:
     """Return the zone that a server was created with, through this API or the portal.
 
-    Only servers created through this API have the label `pins.KEY`.
+    None means that its order named no zone.
     """
-    return instance.labels.get(pins.ZONE, None if pins.KEY in instance.labels else instance.ordered_site)
+    was_created_here = pins.KEY in instance.labels  # only this API sets that label
+    return instance.labels.get(pins.ZONE, None if was_created_here else instance.ordered_site)
 
 
 def _shows_resize(instance: InstanceShape, *, is_finished: bool) -> bool:
     """Return whether a recent resize is still running or waits for the client's confirmation."""
     try:
         resized_at = datetime.fromisoformat(instance.labels[pins.RESIZED_AT])
-        now, ended_at = datetime.now(UTC), max(resized_at, datetime.fromisoformat(instance.state_since))
+        now = datetime.now(UTC)
+        ended_at = max(resized_at, datetime.fromisoformat(instance.state_since))
         return now - resized_at < _RESIZED_WITHIN and (not is_finished or now - ended_at < _CONFIRMED_AFTER)
     except KeyError, ValueError, TypeError:  # the customer can write anything into a label
         return False

@@ -88,10 +88,11 @@ class _ServerChange(RequestBody):
 async def list_servers(cloud: Caller, listing: Listing) -> Response:
     """List servers, the oldest first."""
     # `take` returns a query parameter that this route applies itself, or an empty string.
-    name, address = listing.take("name"), listing.take("ip") or listing.take("ip6")
+    name = listing.take("name")
+    address = listing.take("ip") or listing.take("ip6")
     flavor, image, status = listing.take("flavor"), listing.take("image"), listing.take("status").upper()
     required_tags = set(filter(None, listing.take("tags").split(",")))
-    name_patterns.check(f"{name} {address}")
+    name_patterns.check(f"{name} {address}")  # refuses unsupported syntax in either pattern
     listing.rename(availability_zone="OS-EXT-AZ:availability_zone", uuid="id", project_id="tenant_id")
     # For paging: the id after which to read, and the minimum number of rows.
     marker, rows = listing.take_window()
@@ -129,6 +130,7 @@ async def create_server(body: _NewServer, cloud: Caller) -> Response:
     wanted = order.networks if isinstance(order.networks, list) else []
     groups = [group.name for group in order.security_groups or ()]
     networking, network_labels = await nics.build_order_fields(cloud, wanted, groups, is_nat=plan.nat)
+    # The zone that is named like the region stands for any site.
     site = None if order.availability_zone in {None, "", cloud.region} else order.availability_zone
     payload = {
         "title": order.name,

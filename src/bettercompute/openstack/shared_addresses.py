@@ -40,11 +40,14 @@ async def check_pairs(cloud: Cloud, port: Json, network: PrivateNetworkShape | N
         for address in unassigned
         if associations.PORT_LABEL in address.labels
     }
-    for reserved in await cloud.api.every(ReservedAddressShape, port_views.RESERVED) if waiting else ():
+    if not waiting:
+        return
+    for reserved in await cloud.api.every(ReservedAddressShape, port_views.RESERVED):
         is_waiting = reserved.reservation_id in waiting and not reserved.instance_id
         if is_waiting and reserved.network_id == port["network_id"]:
             network = network or await networks.require_network_from_body(cloud, reserved.network_id)
-            if _shares(port, target := port_views.build_reserved_port(cloud, reserved, network, None)):
+            target = port_views.build_reserved_port(cloud, reserved, network, nic=None)
+            if _shares(port, target):
                 raise _refusal(target, f"its port has the floating IP {waiting[reserved.reservation_id]}")
 
 
@@ -75,8 +78,9 @@ def _shares(server_port: Json, target: Json) -> bool:
         return False
     for allowed in _ranges(server_port["allowed_address_pairs"]):
         [own], [shared] = server_port["fixed_ips"], target["fixed_ips"]
-        is_narrow = own["subnet_id"] == shared["subnet_id"] and IPv4Address(own["ip_address"]) not in allowed
-        if IPv4Address(shared["ip_address"]) in allowed and (allowed.num_addresses == 1 or is_narrow):
+        reaches_widely = own["subnet_id"] != shared["subnet_id"] or IPv4Address(own["ip_address"]) in allowed
+        is_wide = allowed.num_addresses > 1 and reaches_widely
+        if IPv4Address(shared["ip_address"]) in allowed and not is_wide:
             return True
     return False
 

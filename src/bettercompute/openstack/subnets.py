@@ -155,7 +155,7 @@ async def change_subnet(key: str, body: _SubnetChange, cloud: Caller) -> Json:
     settings = _settings(body.subnet, pools)
     has_same_gateway = settings["gateway"] in (None, subnet.gateway or "none")
     has_same_nameservers = body.subnet.dns_nameservers in (None, subnet.shape.nameservers)
-    has_same_pools = pools in ([], _pools(subnet.shape))
+    has_same_pools = pools in ([], _current_pools(subnet.shape))
     if not (has_same_pools and has_same_nameservers and has_same_gateway):
         await _change(cloud, subnet.network, {"subnet": subnet.shape.range, **settings})
     return {"subnet": _view(cloud, await _relabel(cloud, subnet, _labels_for(body.subnet)))}
@@ -216,29 +216,28 @@ def _pools_for(sent: _Change, subnet: Subnet) -> _AddressRanges:
 
 
 def _pools_without_gateway(gateway: IPv4Address, chosen: _AddressRanges, subnet: SubnetShape) -> _AddressRanges:
-    """Return the chosen pools, the stored ones, or else all other addresses. None may contain the gateway."""
-    within = IPv4Network(subnet.range)
-    if not within[0] < gateway < within[-1]:
-        raise refusals.invalid(
-            f"the gateway {gateway} is outside the subnet: give one from {within[1]} to {within[-2]}"
-        )
+    """Return the chosen pools, the stored ones, or else all other addresses. Refuse a pool with the gateway."""
+    cidr = IPv4Network(subnet.range)
+    if not cidr[0] < gateway < cidr[-1]:
+        raise refusals.invalid(f"the gateway {gateway} is outside the subnet: give one from {cidr[1]} to {cidr[-2]}")
     if chosen:
         pools = chosen
     elif subnet.allocation_pools:
-        pools = _pools(subnet)
+        pools = _current_pools(subnet)
     else:
-        below, above = (within[1], gateway - 1), (gateway + 1, within[-2])
+        below, above = (cidr[1], gateway - 1), (gateway + 1, cidr[-2])
         pools = [(first, last) for first, last in (below, above) if first <= last]
     if any(first <= gateway <= last for first, last in pools):
         raise refusals.conflict(f"an allocation pool contains the gateway {gateway}: change one of them")
     return pools
 
 
-def _pools(subnet: SubnetShape) -> _AddressRanges:
+def _current_pools(subnet: SubnetShape) -> _AddressRanges:
     """Return the stored allocation pools, or else one pool with all usable addresses."""
-    within, texts = IPv4Network(subnet.range), (pool.split("-") for pool in subnet.allocation_pools)
-    whole = (within[2 if subnet.first_reserved else 1], within[-2])
-    return [(IPv4Address(first), IPv4Address(last)) for first, last in texts] or [whole]
+    cidr = IPv4Network(subnet.range)
+    stored = (pool.split("-") for pool in subnet.allocation_pools)
+    whole = (cidr[2 if subnet.first_reserved else 1], cidr[-2])
+    return [(IPv4Address(first), IPv4Address(last)) for first, last in stored] or [whole]
 
 
 async def _labels(cloud: Cloud, key: str) -> Mapping[str, str]:
@@ -254,10 +253,9 @@ tags.add_routes(router, "/{key}", _labels, _set_labels)
 
 async def _provider_subnet_views(cloud: Cloud) -> list[Json]:
     """Return the provider's subnets. Those of the shared network stand for all its IP pools."""
+    any_address = {4: "0.0.0.0/0", 6: "::/0"}
     shared = [
-        _base_view(
-            cloud, key, networks.SHARED_ID, f"{networks.SHARED}-ipv{version}", {4: "0.0.0.0/0", 6: "::/0"}[version]
-        )
+        _base_view(cloud, key, networks.SHARED_ID, f"{networks.SHARED}-ipv{version}", any_address[version])
         for version, key in networks.SHARED_SUBNETS.items()
     ]
     pools = await external_network.pools(cloud)
@@ -285,7 +283,7 @@ def _view(cloud: Cloud, subnet: Subnet) -> Json:
         "description": labels.get("description", ""),
         "enable_dhcp": "no-dhcp" not in labels,
         "gateway_ip": subnet.gateway,
-        "allocation_pools": [{"start": str(first), "end": str(last)} for first, last in _pools(subnet.shape)],
+        "allocation_pools": [{"start": str(first), "end": str(last)} for first, last in _current_pools(subnet.shape)],
         "dns_nameservers": subnet.shape.nameservers,
         "tags": tags.from_labels(labels),
     }

@@ -74,7 +74,7 @@ def add_routes(
 
     @router.put(f"{path}/tags/{{tag}}")
     async def add_tag(key: str, tag: str, cloud: Caller) -> Response:
-        await read(cloud, key)
+        await read(cloud, key)  # refuses an unknown id
         await change(cloud, key, add=[tag])
         return Response(status_code=201)
 

@@ -136,10 +136,12 @@ async def create_volume(body: _NewVolume, cloud: Caller) -> Json:
     flavor = (body.hints or _Hints()).flavor or (order.metadata or {}).get(_FOR_FLAVOR)
     if order.availability_zone and order.availability_zone != cloud.region:
         name = await _name_in_zone(cloud, order.availability_zone, flavor=flavor)
+    # A missing name is passed on as an empty one, so that `_labels_for` marks the volume as unnamed.
+    named_order = order.model_copy(update={"name": order.name or ""})
     payload = {
         "name": name,
         "title": order.name or "",
-        "labels": _labels_for(order.model_copy(update={"name": order.name or ""}), {}),
+        "labels": _labels_for(named_order, current={}),
         "size_bytes": order.size * GIB,
         "plan": flavor,
         "image": (await images.resolve_image(cloud, order.image)).name if order.image else "",
@@ -149,6 +151,7 @@ async def create_volume(body: _NewVolume, cloud: Caller) -> Json:
     except refusals.Refusal as refusal:
         if refusal.code != Code.NAME_AMBIGUOUS:
             raise
+    # The native API found several storage pools. Its own message would name a field that these clients cannot send.
     fix = f"give the metadata {_FOR_FLAVOR}=NAME, with the flavor of the server that the volume is for"
     raise refusals.invalid(f"your flavors have several kinds of storage: {fix}")
 

@@ -113,7 +113,7 @@ Step: TypeAlias = Drain | Stuck | Hold | Send | EndWorkflow
 def next_step(facts: Facts) -> Step:
     """Return the next step of a node's turn."""
     if facts.phase is Phase.RETURNING:
-        return _returning(facts)
+        return _next_step_after_command(facts)
     if facts.cancelled:
         return EndWorkflow(WorkflowState.CANCELLED, "cancelled", facts.cancelled, cancel=True)
     if facts.is_enabled:
@@ -126,7 +126,7 @@ def next_step(facts: Facts) -> Step:
         return Hold("the node is offline, or has not reported its guests")
     if facts.customers:
         return _failed("in-use", f"{facts.customers}, which cannot be migrated: run the command without --drain")
-    return _emptying(facts)
+    return _next_step_of_drain(facts)
 
 
 def reboot_wait_ms(kind: str, *, watch_ms: int) -> int:
@@ -151,7 +151,7 @@ def _runs_program(kind: str) -> bool:
     return kind.startswith(("script.", "driver.invoke"))
 
 
-def _emptying(facts: Facts) -> Step:
+def _next_step_of_drain(facts: Facts) -> Step:
     if facts.is_moving:
         return Drain(f"its guests are migrating away: {facts.guests} left")
     if not facts.guests:
@@ -166,7 +166,7 @@ def _emptying(facts: Facts) -> Step:
     return _failed("not-drained", (other_hosts_hint if facts.has_company else "") + facts.obstacle)
 
 
-def _returning(facts: Facts) -> Step:
+def _next_step_after_command(facts: Facts) -> Step:
     problem = (facts.unfit or facts.unproven) if facts.is_present else "it has not reported its capacity"
     if not problem:
         return EndWorkflow(WorkflowState.SUCCEEDED)

@@ -201,13 +201,12 @@ def decide(pace: Pace, progress: RolloutProgress, *, now_ms: int) -> Decision:
         if start_ms != now_ms:
             return WaitToStart(WaitsFor.WINDOW, start_ms)
     free_slots = pace.at_once - progress.places_taken
-    if (
-        pace.canaries
-        and (canary_step := _decide_canary_phase(pace, progress, free_slots=free_slots, now_ms=now_ms)) is not None
-    ):
-        return canary_step
-    if pace.canaries and pace.follows:
-        return EndCanaries()
+    if pace.canaries:
+        canary_step = _decide_canary_phase(pace, progress, free_slots=free_slots, now_ms=now_ms)
+        if canary_step is not None:
+            return canary_step
+        if pace.follows:
+            return EndCanaries()
     if free_slots <= 0:
         return _wait_for_slot(progress)
     return StartNodes(min(free_slots, progress.ready)) if progress.ready else WaitToStart(WaitsFor.NODES)
@@ -219,6 +218,7 @@ def return_within_ms(watch_ms: int) -> int:
 
 
 def _decide_idle_follower(pace: Pace, progress: RolloutProgress, *, now_ms: int) -> Decision:
+    """Return the next step of a follower that has no waiting or running node. Its canaries may still be soaking."""
     if progress.offline:
         return WaitToStart(WaitsFor.CHANGED_NODES)
     if pace.canaries and (progress.canaries_good or progress.canaries_forgiven):
@@ -250,6 +250,7 @@ def _decide_canary_phase(pace: Pace, progress: RolloutProgress, *, free_slots: i
         return None
     if not progress.canaries_lost:
         return _wait_for_slot(progress) if progress.resting else None
+    # A canary has disconnected since its change. The other nodes wait for a while to see whether it comes back.
     if now_ms < soak_ends_ms + CANARY_RETURN_MS:
         return WaitToStart(WaitsFor.CANARIES, soak_ends_ms + CANARY_RETURN_MS)
     lost = _count_noun(progress.canaries_lost, "canary", "canaries")

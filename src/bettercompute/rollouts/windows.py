@@ -44,9 +44,8 @@ class Window:
 
     def __str__(self) -> str:
         """Return the window as `parse_window` takes it."""
-        days = (
-            "" if len(self.days) == len(DAYS) else ",".join(DAYS[day].capitalize() for day in sorted(self.days)) + " "
-        )
+        is_daily = len(self.days) == len(DAYS)
+        days = "" if is_daily else ",".join(DAYS[day].capitalize() for day in sorted(self.days)) + " "
         start, end = (f"{minutes // 60:02}:{minutes % 60:02}" for minutes in (self.start, self.end))
         return f"{days}{start}-{end} {self.zone}"
 
@@ -97,7 +96,8 @@ def _is_open(window: Window, moment: datetime) -> bool:
 
 def _next_change(window: Window, moment: datetime) -> datetime:
     """Return when the window next opens or closes, at most `HORIZON` ahead."""
-    was_open, horizon = _is_open(window, moment), moment + HORIZON
+    was_open = _is_open(window, moment)
+    horizon = moment + HORIZON
     while moment < horizon and _is_open(window, moment) == was_open:
         moment = _next_boundary(window, moment)
     return moment

@@ -181,6 +181,7 @@ def _field_number_of(part: str) -> int:
 def _state_of_part(part: str, state: messages.SectionState | None) -> messages.SectionState | None:
     """Return the state of `part`: for a unit, without the failures of the other units in its section."""
     if state is not None and state.units and part in UNITS:
+        # The report lists only the units that have not converged.
         converged = messages.UnitState(convergence=messages.SECTION_CONVERGENCE_CONVERGED)
         unit = next((unit for unit in state.units if unit.unit == part), converged)
         return messages.SectionState(convergence=unit.convergence, reason=unit.reason, message=unit.message)
@@ -222,6 +223,7 @@ def _after_command(status: WorkflowSnapshot) -> Step:
     # In both cases the command never started: it expired before the node accepted it, or it arrived too late.
     if (command.state is CommandState.EXPIRED or command.reason == TOO_LATE) and not command.held:
         return _after_missed_turn(status, cancel=False)
+    # A pre-approved command cannot be replaced by a new one, so its turn is missed if it is not sent in time.
     if command.state is CommandState.PENDING and command.held:
         if status.now_ms < status.started_at_ms + SENT_WITHIN_MS:
             return Wait()

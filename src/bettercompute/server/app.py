@@ -166,7 +166,7 @@ async def control_plane(
             worker_database = (
                 joining.database if joining is not None else await _open_database(stack, config, dsn, world)
             )
-            signing = await _signing(config, database=worker_database, world=world)
+            signing = await _load_signing(config, database=worker_database, world=world)
             store_client = None if joining is None else joining.store_client
             doctor = make_doctor(
                 config,
@@ -204,7 +204,8 @@ async def control_plane(
                     pid_folder=pid_folder,
                     world=world,
                 )
-                registry.of_children, websocket_url = processes.metrics, processes.websocket_url
+                registry.of_children = processes.metrics  # `/metrics` then includes those of the gateway processes
+                websocket_url = processes.websocket_url
                 checks.append(functools.partial(_check_gateway_ready, processes))
                 liveness_checks.append(processes.check_alive)
                 export_process_counts(registry, wanted=count, running=processes.count_running)
@@ -231,9 +232,9 @@ async def control_plane(
                 joining=joining,
                 dsn=dsn,
                 registry=registry,
-                signing=await _signing(config, database=joining.database, world=world),
+                signing=await _load_signing(config, database=joining.database, world=world),
                 world=world,
-                relay=_relay(config, joining.database, gateway=gateway, processes=processes, world=world),
+                relay=_make_relay(config, joining.database, gateway=gateway, processes=processes, world=world),
                 liveness_checks=liveness_checks,
             )
             if config.internal.host:
@@ -270,7 +271,7 @@ async def control_plane(
 
 
 async def _check_database_ready(database: Database) -> None:
-    await controller_runs.now_ms(database)
+    await controller_runs.now_ms(database)  # any query will do: it raises if the database does not answer
 
 
 async def _check_gateway_ready(gateway: Gateway | GatewayProcesses) -> None:
@@ -339,7 +340,7 @@ async def _open_join_parts(
         cloud_signers=CloudSignerFiles(config.cloud).current,
     )
     secrets = SecretStore(SecretKeyFile(folder))
-    vault = _vault(stack, config)
+    vault = _open_vault(stack, config)
     endpoint = join_endpoint(installation, keys)
     broker = SecretBroker(
         database,
@@ -372,7 +373,7 @@ async def _open_join_parts(
     )
 
 
-def _vault(stack: contextlib.AsyncExitStack, config: ServerConfig) -> Vault | None:
+def _open_vault(stack: contextlib.AsyncExitStack, config: ServerConfig) -> Vault | None:
     section = config.secrets.vault
     if not section.address:
         return None
@@ -390,7 +391,7 @@ def _vault(stack: contextlib.AsyncExitStack, config: ServerConfig) -> Vault | No
     return vault
 
 
-def _services(
+def _open_gateway_services(
     stack: contextlib.AsyncExitStack, config: ServerConfig, *, joining: JoinParts | None, world: World
 ) -> tuple[GatewayServices, NodeRequests]:
     """Return the services that this process's gateway calls: local ones, or a client for remote ones."""
@@ -414,7 +415,7 @@ def _start_internal(stack: contextlib.AsyncExitStack, config: ServerConfig, *, j
     return server.url
 
 
-async def _signing(config: ServerConfig, *, database: Database, world: World) -> Signing | None:
+async def _load_signing(config: ServerConfig, *, database: Database, world: World) -> Signing | None:
     """Return the signer of commands and specs. None: this installation does not sign."""
     if not await signs_commands(database, config.pki.command_signing):
         return None
@@ -459,7 +460,7 @@ def _start_worker(
     stack.push_async_callback(worker.stop)
 
 
-def _relay(
+def _make_relay(
     config: ServerConfig,
     database: Database,
     *,
@@ -490,7 +491,7 @@ async def _start_gateway_processes(
             if joining is not None
             else await _open_database(stack, config, dsn, world, only_relays=True)
         )
-        relay = _relay(config, database, gateway=None, processes=processes, world=world)
+        relay = _make_relay(config, database, gateway=None, processes=processes, world=world)
         listener, url = await listen_for_tunnels(
             lambda call: relay_tunnel(call, relay.open_here),
             host=config.gateway.host,
@@ -499,6 +500,7 @@ async def _start_gateway_processes(
             world=world,
         )
         stack.push_async_callback(listener.close, drain_ms=STOP_DRAIN_MS)
+        # The children get the URL at which this process really listens.
         config = config.model_copy(update={"gateway": config.gateway.model_copy(update={"internal_url": url})})
     stack.push_async_callback(processes.stop)
     await processes.start(config, dsn=dsn, count=count, log_level=log_level)
@@ -519,7 +521,8 @@ async def start_supervised_gateway(
     `server` is the id that all gateway processes on one port share.
     """
     await migrations.require_current(dsn)  # the package may have been upgraded since the supervisor started
-    roles, joining = frozenset({ServerRole.GATEWAY}), None
+    roles = frozenset({ServerRole.GATEWAY})
+    joining = None
     if needs_service_keys(roles, config):
         joining = await _open_join_parts(stack, config, dsn=dsn, roles=roles, world=world)
     return await _start_gateway(stack, config, dsn=dsn, joining=joining, registry=registry, world=world, server=server)
@@ -539,7 +542,7 @@ async def _start_gateway(
 
     `server` is the id that it shares with other gateway processes on its port. Empty: it runs alone.
     """
-    services, requests = _services(stack, config, joining=joining, world=world)
+    services, requests = _open_gateway_services(stack, config, joining=joining, world=world)
     folder = KeyFolder(config.pki_path)
     advertised = advertised_url(config, folder, gateway_is_here=True)
     # A separate pool with timeouts on the server, so that a hung gateway does not hold locks for long.

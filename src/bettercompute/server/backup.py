@@ -280,12 +280,13 @@ def install_keys(config: ServerConfig, backup: Backup, staged: Path, *, now_ms: 
     """
     suffix = f".before-{datetime.fromtimestamp(now_ms / 1000, UTC):%Y%m%dT%H%M%SZ}"
     _restore_token(backup, config, old_suffix=suffix)
-    folder, old_keys_folder = config.pki_path, None
+    folder = config.pki_path
     if _read_key_files(folder) == _read_key_files(staged):
         durable_files.remove_folder_with_files(LocalFiles(), staged)
         return None
     if staged.parent == folder:  # the key folder is a volume of its own, and cannot be renamed
         return _replace_files(folder, staged, aside=folder / suffix)
+    old_keys_folder = None
     if folder.exists():
         old_keys_folder = folder.with_name(folder.name + suffix)
         folder.rename(old_keys_folder)
@@ -308,7 +309,9 @@ def _is_bind_mount(folder: Path) -> bool:
 
 
 def _replace_files(folder: Path, staged: Path, *, aside: Path) -> Path | None:
-    disk, old, new = LocalFiles(), _read_key_files(folder), _read_key_files(staged)
+    """Replace the files of `folder` one by one. Return `aside`, which gets the old files, or None if there are none."""
+    disk = LocalFiles()
+    old, new = _read_key_files(folder), _read_key_files(staged)
     if old:
         durable_files.place_folder(disk, aside, old)
     for name in new:
@@ -324,7 +327,9 @@ def _restore_token(backup: Backup, config: ServerConfig, *, old_suffix: str) -> 
     """Install the backup's admin token. Keep a copy of the previous one, which the replaced database may need."""
     if OPERATOR_TOKEN not in backup.names():
         return
-    disk, path, token = LocalFiles(), config.state_path / OPERATOR_TOKEN_FILE, backup.read(OPERATOR_TOKEN)
+    disk = LocalFiles()
+    path = config.state_path / OPERATOR_TOKEN_FILE
+    token = backup.read(OPERATOR_TOKEN)
     durable_files.make_folders(disk, config.state_path)
     if (old := disk.read(path)) and old != token:
         durable_files.replace_file(disk, path.with_name(path.name + old_suffix), old)

@@ -55,7 +55,7 @@ class BackupWriter:
         """Write the manifest with these properties, and finish the archive."""
         manifest = {"format": FORMAT, **facts, "parts": self._parts}
         self.add(MANIFEST, json.dumps(manifest, indent=2).encode() + b"\n")
-        self._file.write(bytes(2 * tarfile.BLOCKSIZE))
+        self._file.write(bytes(2 * tarfile.BLOCKSIZE))  # a tar archive ends with two empty blocks
 
     def _write_part(self, name: str, chunks: Iterator[bytes]) -> None:
         start = self._file.tell()
@@ -65,7 +65,7 @@ class BackupWriter:
             self._file.write(chunk)
             digest.update(chunk)
             size += len(chunk)
-        self._file.write(bytes(-size % tarfile.BLOCKSIZE))
+        self._file.write(bytes(-size % tarfile.BLOCKSIZE))  # pads the part to a whole block
         end = self._file.tell()
         self._file.seek(start)
         self._file.write(self._header(name, size))

@@ -32,7 +32,7 @@ _log = structlog.get_logger("bettercompute.server.keys")
 
 
 class CertificateRenewalController:
-    """Renews the certificates that are due. Several processes may run it on one folder."""
+    """A `controllers.loop.Controller` that renews due certificates. Several processes may run it on one folder."""
 
     name = "certificates"
     interval_ms = 60_000
@@ -42,7 +42,7 @@ class CertificateRenewalController:
         self._world = world
 
     async def reconcile(self) -> bool:
-        """Renew what is due."""
+        """Renew what is due. Return False, because no work is ever left for an immediate next run."""
         for stem, outcome in (await asyncio.to_thread(renew, self._folder, world=self._world)).items():
             if isinstance(outcome, Refused):
                 _log.warning("a certificate was not renewed", certificate=stem, why=outcome.message)
@@ -76,19 +76,21 @@ def renew(folder: KeyFolder, *, world: World, force: bool = False) -> dict[str, 
 def _renew(
     folder: KeyFolder, stem: str, kind: CertificateKind, *, world: World, force: bool
 ) -> x509.Certificate | None:
-    # A stem is a file name without its extension. A certificate of a prepared rotation has `NEXT_SUFFIX`, and so does
-    # its issuer.
-    issuer_stem, now_ms = kind.issuer + stem.removeprefix(kind.name), world.clock.now_ms()
+    """Renew the certificate in the file `STEM.pem`. None: it is not due, or its issuer cannot renew it here and now."""
+    # A certificate of a prepared rotation has `NEXT_SUFFIX`, and so does its issuer.
+    issuer_stem = kind.issuer + stem.removeprefix(kind.name)
+    now_ms = world.clock.now_ms()
     if not folder.has(f"{issuer_stem}.key"):
         return None
     current, *others = folder.certificates(stem)
-    # A certificate from the future was made under a wrong clock, and is due as well.
+    # A certificate is due in the last third of its life. One from the future was made under a wrong clock, and is too.
     is_due = not _is_valid(current, now_ms=now_ms, for_ms=kind.lifetime_ms // 3)
     # A CA is renewed years before it expires. So if the issuer is not valid now, the clock is probably wrong, and only
     # an operator's `force` renews the certificate.
     if not (force or (is_due and _is_valid(folder.certificate(issuer_stem), now_ms=now_ms))):
         return None
-    issuer, serial = folder.authority(issuer_stem), world.ids.random_bytes(certificates.SERIAL_BYTES)
+    issuer = folder.authority(issuer_stem)
+    serial = world.ids.random_bytes(certificates.SERIAL_BYTES)
     if kind.name == GATEWAY:
         # Issue a fresh certificate instead of extending the old one. Nodes accept any server time within its validity
         # period, so that period must not grow. Also, a rotation may have changed its CA.
@@ -105,7 +107,8 @@ def _renew(
             "or restore both from your backup",
         )
     # A leaf's file has its chain. A CA's file lists the other CA during a rotation.
-    chain = [renewed, *(others if stem == issuer_stem else [issuer.certificate])]
+    is_ca = stem == issuer_stem
+    chain = [renewed, *(others if is_ca else [issuer.certificate])]
     folder.write_list(stem, b"".join(certificate.public_bytes(Encoding.PEM) for certificate in chain))
     return renewed
 

@@ -83,7 +83,7 @@ def _balancer(text: str) -> str:
 
 def _websocket_url(url: str) -> str:
     url = url.removesuffix(SESSION_PATH)
-    if url and not (url.startswith("wss://") and _ORIGIN.fullmatch(f"https{url[3:]}")):
+    if url and not (url.startswith("wss://") and _ORIGIN.fullmatch("https" + url.removeprefix("wss"))):
         raise ValueError("write wss://HOST:PORT, nothing after it")
     return _check_port(url)
 
@@ -175,7 +175,7 @@ def _store_url(url: str) -> str:
 
 def _secret_reference(text: str) -> str:
     try:
-        parse_reference(text or "env://NONE")
+        parse_reference(text or "env://NONE")  # an empty setting is valid, so a placeholder stands in for it
     except Refused:
         raise ValueError("write secret://NAME, and store the value with `better-compute secrets set NAME`") from None
     return text
@@ -592,7 +592,8 @@ def _name_rule(text: str, pattern: str) -> str:
     """Describe the rule for names, and suggest a valid form of `text`."""
     suggestion = re.sub(r"[\s_]+", "-", text.strip().lower())
     example = f", as in {suggestion}" if re.fullmatch(pattern, suggestion) else ""
-    allowed = "a-z, digits, dots and -" if re.fullmatch(pattern, "a.b") else "a-z, digits and -"
+    allows_dots = re.fullmatch(pattern, "a.b") is not None
+    allowed = "a-z, digits, dots and -" if allows_dots else "a-z, digits and -"
     return f"must use only lower-case {allowed}, and must not be empty, too long or start with -{example}"
 
 

@@ -35,7 +35,7 @@ def check_start(config: ServerConfig, *, roles: Collection[ServerRole]) -> None:
     _check_ports(config, roles)
     if ServerRole.GATEWAY in roles and not config.database.dsn:
         check_connections(config, allowed=embedded.CONNECTIONS_MAX)
-    if config.gateway.advertise_url:
+    if config.gateway.advertise_url:  # this call, like those below, is made only for the errors that it raises
         advertised_url(config, KeyFolder(config.pki_path), gateway_is_here=ServerRole.GATEWAY in roles)
     for role, name, section in (
         (ServerRole.API, "api", config.api),
@@ -45,7 +45,6 @@ def check_start(config: ServerConfig, *, roles: Collection[ServerRole]) -> None:
             configured_tls(name, certificate=section.certificate, key=section.key)
     if set(roles) == {ServerRole.GATEWAY}:  # a gateway may have no access to the other files in a shared configuration
         return
-    # Load these files only for the errors that they raise.
     if ServerRole.API in roles:
         read_certificates(config.tpm.roots, key="tpm.roots")
         CloudSignerFiles(config.cloud)

@@ -252,7 +252,8 @@ def _config(folder: Path, ports: dict[str, int], given: ServerConfig | None, *, 
     if given is None:
         return config
     config = config.model_copy(update={"api": config.api.model_copy(update=given.api.model_dump(include=OF_API))})
-    honoured = CONFIGURABLE | ({"api"} if given.api.model_fields_set <= OF_API else set())
+    is_api_honoured = given.api.model_fields_set <= OF_API
+    honoured = CONFIGURABLE | ({"api"} if is_api_honoured else set())
     if ignored := sorted(given.model_fields_set - honoured):
         say(f"dev chooses these settings itself and ignores the configured values: {', '.join(ignored)}")
     return config.model_copy(update={name: getattr(given, name) for name in given.model_fields_set & CONFIGURABLE})
@@ -310,6 +311,7 @@ def _make_release_key(folder: Path) -> None:
 
 
 def _write_node(folder: Path, node_id: str, running: RunningServer, hosting: Hosting) -> DevNode:
+    """Write a node's configuration file. The node is not started."""
     home = folder / "nodes" / node_id
     home.mkdir(mode=0o700, parents=True, exist_ok=True)
     config_path = home / "config.toml"
@@ -413,6 +415,7 @@ def _saved_ports(folder: Path) -> dict[str, int]:
     """Return the ports of the folder's previous stack by name. Empty for a new folder."""
     try:
         found = json.loads((folder / PORTS_FILE).read_bytes())
+        # A file from an earlier release has no port for the WebSocket.
         names = ("api", "gateway", *(["websocket"] if "websocket" in found else []))
         return {name: int(found[name]) for name in names if 0 < int(found[name]) < 1 << 16}
     except FileNotFoundError:

@@ -53,6 +53,7 @@ class Archiver:
 
     def start(self) -> None:
         """Start the thread that runs the backup whenever it is turned on, if the database is the embedded one."""
+        # A configured `dsn` may name the embedded database too.
         if not self._config.database.dsn or embedded.find_running(self._config.state_path / "postgres") == self._dsn:
             self._role_files = key_validation.files_of_roles(self._config.pki_path)
             self._thread.start()
@@ -76,19 +77,19 @@ class Archiver:
         """Write under a lock. Of several processes that share the database, another takes over when this one ends."""
         lock = os.open(settings.folder_of(self._config), os.O_RDONLY | os.O_DIRECTORY)
         try:
-            with contextlib.suppress(BlockingIOError):
+            with contextlib.suppress(BlockingIOError):  # another process has the lock, and `_run` tries again
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                asyncio.run(self._until_changed(current))
+                asyncio.run(self._write_until_changed(current))
         finally:
             os.close(lock)
 
-    async def _until_changed(self, current: Settings) -> None:
+    async def _write_until_changed(self, current: Settings) -> None:
         """Write until the server stops, the backup is turned off, or its target or recovery key changes."""
         stopping = asyncio.Event()
         self._settings, self._writer = current, None
         writing = asyncio.create_task(self._write(stopping))
         while not (writing.done() or self._stopping.is_set()):
-            can_continue = self._follow_settings()
+            can_continue = self._reload_settings()
             if not can_continue:
                 break
             await asyncio.wait([writing], timeout=_POLL_S)
@@ -97,7 +98,7 @@ class Archiver:
             async with asyncio.timeout(_LAST_UPLOAD_S):
                 await writing
 
-    def _follow_settings(self) -> bool:
+    def _reload_settings(self) -> bool:
         """Reread the settings, and return whether the current series can continue.
 
         It continues with new S3 credentials, so that no WAL that waits for its upload is lost.
@@ -113,8 +114,8 @@ class Archiver:
     async def _write(self, stopping: asyncio.Event) -> None:
         from bettercompute.server.continuous.writer import SeriesWriter  # most processes never need it
 
-        # `may_follow`: the new series may continue the previous one's log and inherit its base backup.
-        pause_s, may_follow = 0, True
+        pause_s = 0
+        may_follow = True  # the new series may continue the previous one's log and inherit its base backup
         while self._settings and not stopping.is_set():
             self._writer = writer = SeriesWriter(
                 self._config, self._settings, dsn=self._dsn, stopping=stopping, role_files=self._role_files

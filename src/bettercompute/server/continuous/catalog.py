@@ -1,6 +1,6 @@
 """The files of a continuous backup. This is format 3.
 
-The *target* is the folder or bucket that holds them. A *piece* (`Chunk`) is one uploaded file of data. *Keys* are the
+The *target* is the folder or bucket that holds them. A *chunk* is one uploaded file of data. *Keys* are the
 files of the server's key folder, which are saved beside the database.
 
 Each run of a server writes a *series* of its own: an unbroken write-ahead log, with a base backup at its start and one
@@ -8,13 +8,13 @@ a day. No later run adds to it, so a restore, a major upgrade or the rollback of
 After a plain restart, the new series *follows* the last one: its log begins where that one's ends, and it inherits the
 newest base backup. So it can be restored before its own base backup is complete.
 
-    SERVER/SERIES/KIND-START-END-NUMBER-TIME-DIGEST.gz[.age]   a piece, which never changes
+    SERVER/SERIES/KIND-START-END-NUMBER-TIME-DIGEST.gz[.age]   a chunk, which never changes
     heads/SERVER-SERIES.json                                   the origin: who writes it, and what it continues
-    heads/SERVER-SERIES-NUMBER.json                            the head: the newest base backup and piece of the log
+    heads/SERVER-SERIES-NUMBER.json                            the head: the newest base backup and chunk of the log
     SERVER/terms.json                                          the last options of `enable`; see `recorded_settings`
 
-Without the head, a missing last piece would look like the end of the log. Checks and retention need only the file
-names, so they work without the recovery key, which decrypts the pieces.
+Without the head, a missing last chunk would look like the end of the log. Checks and retention need only the file
+names, so they work without the recovery key, which decrypts the chunks.
 
 SERIES is random, because a clock cannot be trusted to order the series. In formats 1 and 2 it is the time at which the
 series began, there is no origin, and the head has the path that the origin has now. So an earlier release that looks
@@ -42,19 +42,19 @@ FOLDER_NAME: Final = re.compile(r"heads|[0-9a-f]{8}")
 # The groups are SERVER, SERIES and NUMBER. An origin has no NUMBER.
 HEAD_NAME: Final = re.compile(rf"{HEADS}([0-9a-f]{{8}})-([0-9]{{13}})(?:-([0-9]{{8}}))?\.json")
 # The groups are SERVER/SERIES, KIND, START, END, NUMBER, TIME, DIGEST and the suffix `.age`.
-_PIECE_NAME: Final = re.compile(
+_CHUNK_NAME: Final = re.compile(
     r"([0-9a-f]{8}/[0-9]{13})/(log|keys|part|base)-([0-9A-F]{16})-([0-9A-F]{16})-([0-9]{8})-([0-9]{13})"
     r"-([0-9a-f]{16})\.gz(\.age)?"
 )
 
 
 class ChunkKind(StrEnum):
-    """What a piece holds. `start` and `end` are positions in the log (LSNs)."""
+    """What a chunk holds. `start` and `end` are positions in the log (LSNs)."""
 
     LOG = "log"
     """The log from `start` to `end`. All commits before `at_ms` lie before `end`.
 
-    `number` is the number of the `KEYS` piece that has the key files of that time.
+    `number` is the number of the `KEYS` chunk that has the key files of that time.
     """
     KEYS = "keys"
     """The key files, in the format of `backup_file` but without a database dump."""
@@ -85,13 +85,13 @@ class Chunk:
         return f"{self.series}/{fields}.gz{'.age' if self.is_encrypted else ''}"
 
     def shares_keys(self, other: Chunk) -> bool:
-        """Return whether two `LOG` or `KEYS` pieces refer to the same version of the key files."""
+        """Return whether two `LOG` or `KEYS` chunks refer to the same version of the key files."""
         return (self.series, self.number) == (other.series, other.number)
 
     @classmethod
     def named(cls, name: str) -> Chunk | None:
         """Read a path. None: it is another file."""
-        if (found := _PIECE_NAME.fullmatch(name)) is None:
+        if (found := _CHUNK_NAME.fullmatch(name)) is None:
             return None
         return cls(
             series=found[1],
@@ -110,9 +110,9 @@ class Head:
     """How far a series goes, and what it follows."""
 
     newest: tuple[Chunk, ...] = ()
-    """The newest base backup and piece of the log. Empty: nothing can be restored yet."""
+    """The newest base backup and chunk of the log. Empty: nothing can be restored yet."""
     follows: tuple[Chunk, ...] = ()
-    """The inherited base backup, and then the last piece of the log of each series since."""
+    """The inherited base backup, and then the last chunk of the log of each series since."""
     fingerprint: str = ""
     """Identifies the database's history at the end of the log."""
 
@@ -121,21 +121,21 @@ class Head:
         """The position up to which the log is saved."""
         return self.newest[-1].end if self.newest else 0
 
-    def inherited(self, pieces: Mapping[str, Set[Chunk]]) -> set[Chunk]:
-        """Return the pieces that this series inherits from earlier ones. `pieces` has all pieces, by series name."""
+    def inherited(self, chunks: Mapping[str, Set[Chunk]]) -> set[Chunk]:
+        """Return the chunks that this series inherits from earlier ones. `chunks` has all chunks, by series name."""
         if not self.follows:
             return set()
         base, *tails = self.follows
-        base_series_pieces = pieces.get(base.series, ())
-        if base not in self.newest and base not in base_series_pieces:  # the base backup has expired
+        base_series_chunks = chunks.get(base.series, ())
+        if base not in self.newest and base not in base_series_chunks:  # the base backup has expired
             return set()
         # The parts of the base backup, and of each series since then its keys and its log.
-        found = {piece for piece in base_series_pieces if piece.kind is ChunkKind.PART and piece.start == base.start}
+        found = {chunk for chunk in base_series_chunks if chunk.kind is ChunkKind.PART and chunk.start == base.start}
         for tail in tails:
-            for piece in pieces.get(tail.series, ()):
-                is_log_since_base = piece.kind is ChunkKind.LOG and base.start < piece.end <= tail.end
-                if is_log_since_base or piece.kind is ChunkKind.KEYS:
-                    found.add(piece)
+            for chunk in chunks.get(tail.series, ()):
+                is_log_since_base = chunk.kind is ChunkKind.LOG and base.start < chunk.end <= tail.end
+                if is_log_since_base or chunk.kind is ChunkKind.KEYS:
+                    found.add(chunk)
         return {base, *found}
 
 
@@ -149,9 +149,9 @@ class Origin:
     installation: str = ""
     """Empty: unknown, as in formats 1 and 2."""
     signer: str = ""
-    """Identifies the key that signs the pieces."""
+    """Identifies the key that signs the chunks."""
     recovery_key: str = ""
-    """The last characters of the public key. Empty: the pieces are not encrypted, or it is unknown."""
+    """The last characters of the public key. Empty: the chunks are not encrypted, or it is unknown."""
     began_ms: int = 0
     contains: Mapping[str, int] = field(default_factory=dict)
     """How much the database has of each earlier series, the oldest first."""
@@ -180,51 +180,55 @@ class RestorePlan:
     parts: Sequence[Chunk]
     log: Sequence[Chunk]
     keys: Sequence[Chunk]
-    """One piece, unless it is missing."""
+    """One chunk, unless it is missing."""
     stops_after: int | None = None
     """For a restore to a time: no commit before this position is later than that time, whatever its clock said."""
 
     @property
     def pieces(self) -> list[Chunk]:
-        """All pieces that the restore reads."""
+        """All chunks that the restore reads."""
         return [*self.keys, *self.parts, *self.log]
 
     def gaps(self) -> list[Fault]:
-        """Return a fault for each piece that the restore needs and the plan lacks."""
-        series, faults, position = self.base.series, [], self.base.start
-        if lacking := set(range(self.base.number)) - {part.number for part in self.parts}:
+        """Return a fault for each chunk that the restore needs and the plan lacks."""
+        faults = []
+        series, position = self.base.series, self.base.start
+        part_count = self.base.number
+        if lacking := set(range(part_count)) - {part.number for part in self.parts}:
             name = f"{series}/part-{self.base.start:016X}-*-{min(lacking):08}-*"
             faults.append(Fault(sentence=f"{name}, a part of a base backup, is missing"))
-        elif len(self.parts) > self.base.number:  # two copies of a running server have both completed it
+        elif len(self.parts) > part_count:  # two copies of a running server have both completed it
             faults.append(Fault(sentence=f"{self.base.name} has two versions of a part"))
-        for piece in self.log:
-            if piece.start > position:
-                sentence = f"the log from {position:016X} to {piece.start:016X} is missing in {series}"
+        for chunk in self.log:
+            if chunk.start > position:
+                sentence = f"the log from {position:016X} to {chunk.start:016X} is missing in {series}"
                 faults.append(Fault(sentence=sentence, intact_until_ms=self.time_before(position)))
-            series, position = piece.series, piece.end
+            series, position = chunk.series, chunk.end
         if not self.keys:
-            faults.append(Fault(sentence=_without_keys(self.log[-1]), intact_until_ms=self._time_before_keys()))
+            faults.append(
+                Fault(sentence=_describe_missing_keys(self.log[-1]), intact_until_ms=self._time_before_keys())
+            )
         return faults
 
-    def fault(self, piece: Chunk, state: str) -> Fault:
-        """Return the fault that one of its pieces is `missing` or `damaged`."""
-        until_ms = self._time_before_keys() if piece.kind is ChunkKind.KEYS else self.time_before(piece.start)
-        return Fault(sentence=f"{piece.name} is {state}", intact_until_ms=until_ms)
+    def fault(self, chunk: Chunk, state: str) -> Fault:
+        """Return the fault that one of its chunks is `missing` or `damaged`."""
+        until_ms = self._time_before_keys() if chunk.kind is ChunkKind.KEYS else self.time_before(chunk.start)
+        return Fault(sentence=f"{chunk.name} is {state}", intact_until_ms=until_ms)
 
     def _time_before_keys(self) -> int:
         """Return the latest time whose restore does not need the plan's version of the key files."""
-        first_use = next(piece.start for piece in self.log if piece.shares_keys(self.log[-1]))
+        first_use = next(chunk.start for chunk in self.log if chunk.shares_keys(self.log[-1]))
         return self.time_before(first_use)
 
     def time_before(self, position: int) -> int:
         """Return the latest time whose restore needs no log from this position on. 0: there is none."""
-        usable = (piece for piece in self.log if piece.end <= position and piece.at_ms > self.base.at_ms)
-        return max((piece.at_ms - 1 for piece in usable), default=0)
+        usable = (chunk for chunk in self.log if chunk.end <= position and chunk.at_ms > self.base.at_ms)
+        return max((chunk.at_ms - 1 for chunk in usable), default=0)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Series:
-    """The pieces that the target lists or the head names, with the inherited ones."""
+    """The chunks that the target lists or the head names, with the inherited ones."""
 
     name: str
     pieces: Sequence[Chunk]
@@ -249,26 +253,27 @@ class Series:
     @cached_property
     def end(self) -> int:
         """The position up to which the head confirms the log. A running server may have written more since."""
-        return self.head.end if self.head else max((piece.end for piece in self.of(ChunkKind.LOG)), default=0)
+        return self.head.end if self.head else max((chunk.end for chunk in self.of(ChunkKind.LOG)), default=0)
 
     @cached_property
     def log(self) -> list[Chunk]:
-        """The pieces of the log that lead to `end`, in order.
+        """The chunks of the log that lead to `end`, in order.
 
-        A server that was rolled back to a snapshot with its memory may have uploaded overlapping pieces, which are left
+        A server that was rolled back to a snapshot with its memory may have uploaded overlapping chunks, which are left
         out.
         """
         newest = self.head.newest if self.head else ()
 
-        def backwards(piece: Chunk) -> tuple[int, bool, int]:
-            """Sort the last piece first. Of two with the same end, prefer the one that the head names."""
-            return -piece.end, piece not in newest, _lateness(piece)
+        def backwards(chunk: Chunk) -> tuple[int, bool, int]:
+            """Sort the last chunk first. Of two with the same end, prefer the one that the head names."""
+            return -chunk.end, chunk not in newest, _lateness(chunk)
 
-        position, log = self.end, []
-        for piece in sorted(self.of(ChunkKind.LOG), key=backwards):
-            if piece.end <= position:
-                log.append(piece)
-                position = piece.start
+        position = self.end
+        log = []
+        for chunk in sorted(self.of(ChunkKind.LOG), key=backwards):
+            if chunk.end <= position:
+                log.append(chunk)
+                position = chunk.start
         return log[::-1]
 
     @cached_property
@@ -278,50 +283,50 @@ class Series:
 
     @property
     def unconfirmed(self) -> list[Chunk]:
-        """The pieces of its own log that lie after its head."""
-        return [piece for piece in self.of(ChunkKind.LOG) if piece.start >= self.end and piece.series == self.name]
+        """The chunks of its own log that lie after its head."""
+        return [chunk for chunk in self.of(ChunkKind.LOG) if chunk.start >= self.end and chunk.series == self.name]
 
     @property
     def own_chunks(self) -> list[Chunk]:
-        """The pieces that it has not inherited."""
-        return [piece for piece in self.pieces if piece.series == self.name]
+        """The chunks that it has not inherited."""
+        return [chunk for chunk in self.pieces if chunk.series == self.name]
 
     def of(self, kind: ChunkKind) -> list[Chunk]:
-        """Return its pieces of one kind."""
-        return [piece for piece in self.pieces if piece.kind is kind]
+        """Return its chunks of one kind."""
+        return [chunk for chunk in self.pieces if chunk.kind is kind]
 
     def missing_keys(self) -> list[str]:
-        """Return a message for each `KEYS` piece that is missing, and that a restore to some time would need.
+        """Return a message for each `KEYS` chunk that is missing, and that a restore to some time would need.
 
         `RestorePlan.gaps` checks only the keys for the end of one plan.
         """
         present = {(keys.series, keys.number) for keys in self.of(ChunkKind.KEYS)}
-        log = [piece for piece in self.log if self.bases and piece.end >= self.bases[0].end]
-        return [_without_keys(piece) for piece in log if (piece.series, piece.number) not in present]
+        log = [chunk for chunk in self.log if self.bases and chunk.end >= self.bases[0].end]
+        return [_describe_missing_keys(chunk) for chunk in log if (chunk.series, chunk.number) not in present]
 
     def plan(self, base: Chunk, *, end: int | None = None) -> RestorePlan:
         """Return the plan to restore from `base` up to the log position `end`, by default the end of the series."""
-        log = [piece for piece in self.log if base.start < piece.end <= (end or self.end)]
+        log = [chunk for chunk in self.log if base.start < chunk.end <= (end or self.end)]
         keys = [keys for keys in self.of(ChunkKind.KEYS) if keys.shares_keys(log[-1])]
         return RestorePlan(
             base=base,
             parts=[part for part in self.of(ChunkKind.PART) if (part.series, part.start) == (base.series, base.start)],
             log=log,
-            keys=sorted(keys, key=lambda piece: piece.at_ms)[:1],
+            keys=sorted(keys, key=lambda chunk: chunk.at_ms)[:1],
         )
 
 
-def _without_keys(log: Chunk) -> str:
+def _describe_missing_keys(log: Chunk) -> str:
     return f"{log.series}/keys-*-{log.number:08}-*, which holds the keys, is missing"
 
 
-def _lateness(piece: Chunk) -> int:
-    """Order two pieces with one end, so that a rolled-back process's comes last.
+def _lateness(chunk: Chunk) -> int:
+    """Order two chunks with one end, so that a rolled-back process's comes last.
 
-    The rolled-back process wrote its piece later, so the later time sorts last. A piece that ends on a WAL segment
-    boundary is the exception: it repeats the previous piece's time, which for that process is the time of the snapshot.
+    The rolled-back process wrote its chunk later, so the later time sorts last. A chunk that ends on a WAL segment
+    boundary is the exception: it repeats the previous chunk's time, which for that process is the time of the snapshot.
     """
-    return piece.at_ms if piece.end % SEGMENT_BYTES else -piece.at_ms
+    return chunk.at_ms if chunk.end % SEGMENT_BYTES else -chunk.at_ms
 
 
 def origin_name(series: str) -> str:
@@ -335,7 +340,7 @@ def head_name(series: str, number: int) -> str:
 
 
 def digest_of(stored: bytes) -> str:
-    """Return the checksum in a piece's name."""
+    """Return the checksum in a chunk's name."""
     return hashlib.sha256(stored).hexdigest()[:16]
 
 

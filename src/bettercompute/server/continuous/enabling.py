@@ -70,7 +70,7 @@ def enable(
     if not config.pki_path.exists():
         problem = f"{config.state_path} holds no installation"
         raise refuse(Reason.INVALID_CONFIG, f"{problem}: name the configuration with --config")
-    _check_uploads(chosen)
+    _check_file_count(chosen)
     target = open_target(chosen.target, region=chosen.region, login=chosen.login)
     if chosen.recovery_key:
         check_recovery_key(chosen.recovery_key)
@@ -87,7 +87,7 @@ def enable(
     _refuse_foreign_target(config, reader)
     if not days_given and (recorded := asyncio.run(recorded_settings.read(reader, server))):
         chosen = replace(chosen, keep_days=max(chosen.keep_days, recorded.keep_days))
-        _check_uploads(chosen)
+        _check_file_count(chosen)
     with _as_service_user(config.state_path):
         asyncio.run(_mark_former_target(config, chosen, note=note))
         # Last, because the former target may be this one under another address.
@@ -97,8 +97,9 @@ def enable(
     return _await_status(config, lambda status: bool(status.saved_ms), note=note)
 
 
-def _check_uploads(chosen: Settings) -> None:
-    if (shortest_s := math.ceil(chosen.keep_days * 86_400 / _UPLOADS_MAX)) > chosen.interval_s:
+def _check_file_count(chosen: Settings) -> None:
+    shortest_s = math.ceil(chosen.keep_days * 86_400 / _UPLOADS_MAX)
+    if chosen.interval_s < shortest_s:
         problem = f"--keep-days {chosen.keep_days} would keep more than {_UPLOADS_MAX:,} files"
         raise refuse(Reason.BAD_REQUEST, f"{problem}: give --interval {shortest_s} or more")
 
@@ -169,7 +170,9 @@ def _await_status(
     config: ServerConfig, is_done: Callable[[ArchiveStatus], bool], *, note: Callable[[str], None]
 ) -> bool:
     """Wait until a running server's status satisfies `is_done`, and return whether it did."""
-    progress, base_bytes, deadline_s = Progress(note), 0, time.monotonic() + _STALL_S
+    progress = Progress(note)
+    base_bytes = 0
+    deadline_s = time.monotonic() + _STALL_S
     while time.monotonic() < deadline_s and embedded.find_running(config.state_path / "postgres"):
         status = settings.read_status(config) or ArchiveStatus()
         if is_done(status):

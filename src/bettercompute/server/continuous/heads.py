@@ -1,10 +1,10 @@
 """Read and write the origins and heads of a continuous backup, the small files in `heads/`.
 
 The *target* is the folder or bucket that holds the backup. A *series* is the unbroken write-ahead log (WAL) that one
-run of the server uploads, with its base backups. A *piece* is one uploaded file. The *origin* of a series is written
-once, and names the earlier series that it continues. Its *head* names its newest pieces, and is rewritten after each
+run of the server uploads, with its base backups. A *chunk* is one uploaded file. The *origin* of a series is written
+once, and names the earlier series that it continues. Its *head* names its newest chunks, and is rewritten after each
 upload. A head's file name has a number, which rises after `WRITES_MAX` writes or a failed write. The highest number
-counts. A head's `follows` names the pieces that it inherits from earlier series, and its `end` is the WAL position up
+counts. A head's `follows` names the chunks that it inherits from earlier series, and its `end` is the WAL position up
 to which the log is saved.
 """
 
@@ -65,7 +65,8 @@ class HeadWriter:
         writes_left, self._writes_left = self._writes_left, 0
         await target.write(catalog.head_name(self._series, self._number), _head_bytes(head))
         has_new_name = self._confirmed_number not in (0, self._number)
-        self.confirmed, self._confirmed_number, self._writes_left = head, self._number, writes_left - 1
+        self.confirmed, self._confirmed_number = head, self._number
+        self._writes_left = writes_left - 1
         if has_new_name:
             with contextlib.suppress(BetterComputeError, OSError):  # retried when the number next changes
                 await self._delete_earlier(target)
@@ -82,14 +83,14 @@ class HeadWriter:
         else:
             self._failed_checks = 0
 
-    def check_listing(self, every: Sequence[Series]) -> None:
+    def check_listing(self, all_series: Sequence[Series]) -> None:
         """Raise `ConcurrentWriterError` if the series has a head with a number that this process has not reached.
 
         `check` is not enough: a process that was rolled back in the middle of a write overwrites the old file name, and
         from then on reads only its own head there.
         """
         own_head, origin = catalog.head_name(self._series, self._number), catalog.origin_name(self._series)
-        files = [file for series in every if series.name == self._series for file in series.files]
+        files = [file for series in all_series if series.name == self._series for file in series.files]
         if any(file > own_head for file in files if file != origin):  # the paths of heads sort by their number
             raise ConcurrentWriterError
 
@@ -103,13 +104,13 @@ class HeadWriter:
         confirmed_name = catalog.head_name(self._series, self._confirmed_number)
         if parse_head(await target.read(confirmed_name, bytes_max=FILE_BYTES_MAX)) == self.confirmed:
             return
-        for name in (await _files(target)).get(self._series, ()):
+        for name in (await _list_files_by_series(target)).get(self._series, ()):
             found = parse_head(await target.read(name, bytes_max=FILE_BYTES_MAX))
             if found and found not in (head, self.confirmed) and found.end >= self.confirmed.end:
                 raise ConcurrentWriterError
 
     async def _delete_earlier(self, target: Target) -> None:
-        for name in (await _files(target)).get(self._series, ()):
+        for name in (await _list_files_by_series(target)).get(self._series, ()):
             if name < catalog.head_name(self._series, self._number):
                 await target.delete(name)
 
@@ -122,24 +123,26 @@ class HeadReader:
         self._heads: dict[str, tuple[Head, float]] = {}
         """By path, with the time of the last change."""
         self._tails: dict[str, list[Chunk]] = {}
-        """The last piece of the log of each series whose head is missing or damaged."""
+        """The last chunk of the log of each series whose head is missing or damaged."""
 
     async def read(self, target: Target, *, is_thorough: bool = False) -> list[Series]:
-        """Return each series with the pieces that its head names.
+        """Return each series with the chunks that its head names.
 
         A series of format 1 or 2 gets an origin that names no earlier series. `is_thorough` also rereads the heads that
         have not changed for a long time.
         """
-        files, all_series = await _files(target), []
+        files = await _list_files_by_series(target)
+        all_series = []
         for _ in range(_LISTINGS_MAX):
             all_series = [await self._series(target, name, files[name], is_thorough) for name in sorted(files)]
             if all(series.head for series in all_series):
                 break
             # A head that seems missing may have got a new name since the listing.
-            again = await _files(target)
+            again = await _list_files_by_series(target)
             if again == files:
                 break
             files = again
+        # Forget the cached files that have been deleted.
         listed = {file for names in files.values() for file in names}
         self._origins = {file: origin for file, origin in self._origins.items() if file in listed}
         self._heads = {file: seen for file, seen in self._heads.items() if file in listed}
@@ -149,10 +152,12 @@ class HeadReader:
         return [replace(item, pieces=self._tails.get(item.name, item.pieces)) for item in all_series]
 
     async def _tail(self, target: Target, name: str, is_thorough: bool) -> list[Chunk]:
+        """Return the last log chunk of a series without a head, as a list that is empty if there is none."""
         if name in self._tails and not is_thorough:
             return self._tails[name]
-        pieces = filter(None, map(Chunk.named, await target.names(f"{name}/")))
-        return sorted((piece for piece in pieces if piece.kind is ChunkKind.LOG), key=lambda piece: piece.end)[-1:]
+        chunks = filter(None, map(Chunk.named, await target.names(f"{name}/")))
+        log = sorted((chunk for chunk in chunks if chunk.kind is ChunkKind.LOG), key=lambda chunk: chunk.end)
+        return log[-1:]
 
     async def _series(self, target: Target, name: str, files: list[str], is_thorough: bool) -> Series:
         origin_file = catalog.origin_name(name)
@@ -203,16 +208,15 @@ def parse_head(content: bytes | None) -> Head | None:
     """Read a head of any format. None: it is missing or damaged."""
     try:
         head = {"follows": [], "fingerprint": "", **_fields(content)}
-        newest, follows = (
-            [piece for name in head[key] if (piece := Chunk.named(name))] for key in ("newest", "follows")
-        )
-        # `newest` is empty, or has a base backup and a piece of the log. Every name must have parsed.
+        newest = [chunk for name in head["newest"] if (chunk := Chunk.named(name))]
+        follows = [chunk for name in head["follows"] if (chunk := Chunk.named(name))]
+        # `newest` is empty, or has a base backup and a chunk of the log. Every name must have parsed.
         is_valid = len(newest) in (0, 2) and len(newest + follows) == len(head["newest"] + head["follows"])
     except ValueError, TypeError, KeyError:
         return None
-    return (
-        Head(newest=tuple(newest), follows=tuple(follows), fingerprint=str(head["fingerprint"])) if is_valid else None
-    )
+    if not is_valid:
+        return None
+    return Head(newest=tuple(newest), follows=tuple(follows), fingerprint=str(head["fingerprint"]))
 
 
 def parse_origin(content: bytes | None) -> Origin | None:
@@ -246,14 +250,14 @@ def _fields(content: bytes | None) -> dict[str, Any]:
 def _head_bytes(head: Head) -> bytes:
     content = {
         "format": catalog.FORMAT,
-        "newest": [piece.name for piece in head.newest],
-        "follows": [piece.name for piece in head.follows],
+        "newest": [chunk.name for chunk in head.newest],
+        "follows": [chunk.name for chunk in head.follows],
         "fingerprint": head.fingerprint,
     }
     return json.dumps(content).encode()
 
 
-async def _files(target: Target) -> dict[str, list[str]]:
+async def _list_files_by_series(target: Target) -> dict[str, list[str]]:
     """Return the paths by series: its heads in their order, and then its origin."""
     files = defaultdict(list)
     for name in sorted(await target.names(catalog.HEADS)):

@@ -1,7 +1,7 @@
 """The histories that the series of a target make up.
 
 The *target* is the folder or bucket that holds the backup. A *series* is the unbroken write-ahead log (WAL) that one
-run of the server uploads, with its base backups. A *piece* is one uploaded file. A series *contains* an earlier one if
+run of the server uploads, with its base backups. A *chunk* is one uploaded file. A series *contains* an earlier one if
 its database began with that one's data, and a *history* is a chain of such series. A series' *head* records how far
 its log goes. Its *origin* records up to which log position it contains each earlier series, and up to which position
 an operator has *abandoned* others.
@@ -34,9 +34,9 @@ class History:
     is_abandoned: bool = False
 
     @classmethod
-    def of(cls, tip: Series, every: Sequence[Series], *, is_abandoned: bool = False) -> History:
+    def of(cls, tip: Series, all_series: Sequence[Series], *, is_abandoned: bool = False) -> History:
         """Return the history that leads to `tip`."""
-        by_name = {series.name: series for series in every if has_data(series)} | {tip.name: tip}
+        by_name = {series.name: series for series in all_series if has_data(series)} | {tip.name: tip}
         ends = {**(tip.origin or Origin()).contains, tip.name: tip.end}
         return cls(series=[by_name[name] for name in ends if name in by_name], ends=ends, is_abandoned=is_abandoned)
 
@@ -47,17 +47,17 @@ class History:
 
     @cached_property
     def log(self) -> list[Chunk]:
-        """The pieces of its log, in their order."""
-        return [piece for series in self.series for piece in self.own(series, series.log)]
+        """The chunks of its log, in their order."""
+        return [chunk for series in self.series for chunk in self.own(series, series.log)]
 
     @property
     def bases(self) -> list[Chunk]:
         """Its base backups, in their order."""
         return [base for series in self.series for base in self.own(series, series.bases)]
 
-    def own(self, series: Series, pieces: Sequence[Chunk]) -> list[Chunk]:
-        """Return the pieces of a series that it has not inherited, and that belong to this history."""
-        return [piece for piece in pieces if piece.series == series.name and piece.end <= self.ends[series.name]]
+    def own(self, series: Series, chunks: Sequence[Chunk]) -> list[Chunk]:
+        """Return the chunks of a series that it has not inherited, and that belong to this history."""
+        return [chunk for chunk in chunks if chunk.series == series.name and chunk.end <= self.ends[series.name]]
 
     def spans(self) -> list[tuple[int, int]]:
         """Return the first and the last time of each unbroken part."""
@@ -65,7 +65,8 @@ class History:
         for series in self.series:
             log = self.own(series, series.log)
             if log and series.bases and series.bases[0].end <= log[-1].end:
-                first_base, to_ms = series.bases[0], log[-1].at_ms - 1
+                first_base = series.bases[0]
+                to_ms = log[-1].at_ms - 1  # a chunk has only the commits before its time
                 if spans and first_base.series != series.name:  # an inherited base backup: extend the previous span
                     from_ms, _ = spans[-1]
                     spans[-1] = (from_ms, to_ms)
@@ -76,13 +77,13 @@ class History:
     def unshared_time_span(self, histories: Sequence[History]) -> tuple[int, int]:
         """Return the first and the last time of the log that this history shares with no other, or (0, 0)."""
         other_ends = [other.ends for other in histories if other.tip is not self.tip]
-        # A piece that ends on a WAL segment boundary repeats the time of the previous piece, which may be shared. So
-        # take only the first piece with each time.
-        timed_pieces = (
-            next(pieces) for at_ms, pieces in itertools.groupby(self.log, key=lambda piece: piece.at_ms) if at_ms
+        # A chunk that ends on a WAL segment boundary repeats the time of the previous chunk, which may be shared. So
+        # take only the first chunk with each time.
+        timed_chunks = (
+            next(chunks) for at_ms, chunks in itertools.groupby(self.log, key=lambda chunk: chunk.at_ms) if at_ms
         )
         unshared = [
-            piece for piece in timed_pieces if all(ends.get(piece.series, 0) < piece.end for ends in other_ends)
+            chunk for chunk in timed_chunks if all(ends.get(chunk.series, 0) < chunk.end for ends in other_ends)
         ]
         return (unshared[0].at_ms, unshared[-1].at_ms) if unshared else (0, 0)
 
@@ -98,9 +99,10 @@ def may_share_installation(series: Series, other: Series) -> bool:
     return series.server == other.server or "" in installations or len(installations) == 1
 
 
-def histories_of(every: Sequence[Series]) -> list[History]:
+def histories_of(all_series: Sequence[Series]) -> list[History]:
     """Return the histories, those that are not abandoned first."""
-    saved, found = [series for series in every if has_data(series)], []
+    saved = [series for series in all_series if has_data(series)]
+    found = []
     for series in saved:
         other_origins = [
             other.origin
@@ -109,6 +111,7 @@ def histories_of(every: Sequence[Series]) -> list[History]:
         ]
         is_tip = not any(origin.contains.get(series.name, -1) >= series.end for origin in other_origins)
         if is_tip:
+            # No other series contains a tip, so one that covers it must have abandoned it.
             is_abandoned = any(origin.covers(series.name, series.end) for origin in other_origins)
             found.append(History.of(series, saved, is_abandoned=is_abandoned))
     return sorted(found, key=lambda history: history.is_abandoned)
@@ -121,10 +124,10 @@ def describe(histories: Sequence[History]) -> list[dict[str, Any]]:
         {
             "id": history.tip.name,
             "state": "abandoned" if history.is_abandoned else state,
-            **_writer(history.tip),
+            **_describe_writer(history.tip),
             "spans": [format_time_span(*span) for span in history.spans()],
             "unshared": format_time_span(*history.unshared_time_span(histories)) if len(histories) > 1 else None,
-            "servers": list({series.server: _writer(series) for series in history.series}.values()),
+            "servers": list({series.server: _describe_writer(series) for series in history.series}.values()),
         }
         for history in histories
     ]
@@ -135,12 +138,12 @@ def format_time_span(from_ms: int, to_ms: int) -> dict[str, str]:
     return {"from": time_text(from_ms), "to": time_text(to_ms)}
 
 
-def _writer(series: Series) -> dict[str, Any]:
+def _describe_writer(series: Series) -> dict[str, Any]:
     origin = series.origin or Origin()
     return {
         "installation": origin.installation or None,
         "server": series.server,
         "signer": origin.signer or None,
-        "encrypted": any(piece.is_encrypted for piece in series.pieces),
+        "encrypted": any(chunk.is_encrypted for chunk in series.pieces),
         "recovery_key_ends_with": origin.recovery_key or None,
     }

@@ -141,6 +141,7 @@ def _with_sealing_keys(files: Files, *, of: Files, only: Collection[str] | None 
     found = key_validation.sealing_keys(of)
     extra_keys = {key_id: key for key_id, key in found.items() if only is None or not own or key_id in only}
     lines = [key.line for key in (own | extra_keys).values()]
-    if not lines or (len(lines) == len(own) and key_validation.is_loadable(sealing.FILE, files[sealing.FILE])):
+    adds_no_key = len(lines) == len(own)
+    if not lines or (adds_no_key and key_validation.is_loadable(sealing.FILE, files[sealing.FILE])):
         return files
     return {**files, sealing.FILE: b"\n".join([*lines, b""])}

@@ -8,7 +8,7 @@ The lineage is the database's record of which series it contains or has abandone
 with data that is neither contained nor abandoned.
 
 `contains` and `abandons` map the names of series to WAL positions. A series' `origin` is the lineage with which it
-began, and its `end` is the position up to which it is saved (0: it has no data). `every` is all series in the target.
+began, and its `end` is the position up to which it is saved (0: it has no data).
 """
 
 from __future__ import annotations
@@ -44,10 +44,10 @@ def build_next_series(lineage: Lineage, *, server: str) -> Series:
     return Series(name=f"{server}/", pieces=(), head=Head(), origin=origin)
 
 
-def find_conflicting_series(own: Series, every: Sequence[Series]) -> list[Series]:
+def find_conflicting_series(own: Series, all_series: Sequence[Series]) -> list[Series]:
     """Return the other series with data that `own` neither contains nor has abandoned."""
     origin = own.origin or Origin()
-    others = [series for series in every if series.name != own.name and series.end]
+    others = [series for series in all_series if series.name != own.name and series.end]
     return [
         series
         for series in others
@@ -61,7 +61,7 @@ def describe_conflict(own: Series, rivals: Sequence[Series]) -> str:
         return f"another installation has its backup in this target, in the folder {foreign.server}"
     if not rivals:
         return ""
-    newest = max((piece for series in rivals for piece in series.pieces), key=lambda piece: piece.at_ms)
+    newest = max((chunk for series in rivals for chunk in series.pieces), key=lambda chunk: chunk.at_ms)
     return (
         f"the target has changes that this database lacks, which {newest.series} saved until {time_text(newest.at_ms)}"
     )
@@ -106,10 +106,10 @@ async def backfill_after_upgrade(connection: DedicatedConnection, target: Target
     # Position 0 records that the series was checked, and that the database has none of it.
     ends = {last.name: 0}
     if await embedded_log.may_continue(connection, last.end, fingerprint=last.head.fingerprint):
-        every = await read_catalog(target)
+        all_series = await read_catalog(target)
         # Only the catalog's version of the series has an origin that names its predecessors.
-        tip = next((candidate for candidate in every if candidate.name == last.name), last)
-        ends = dict(History.of(tip, every).ends)
+        tip = next((candidate for candidate in all_series if candidate.name == last.name), last)
+        ends = dict(History.of(tip, all_series).ends)
     async with connection.transaction() as transaction:
         await backup_lineage.record_contained_positions(transaction, ends)
 
@@ -117,17 +117,17 @@ async def backfill_after_upgrade(connection: DedicatedConnection, target: Target
 async def record_restore(dsn: str, history: History, series: Series, *, position: int, every: Sequence[Series]) -> None:
     """Record that the database has `series` up to `position`, and abandon the installation's other data."""
     contains = {**(series.origin or Origin()).contains, series.name: position}
-    same_server = [other.installation for other in every if other.server == history.tip.server and other.installation]
+    ids_of_server = [other.installation for other in every if other.server == history.tip.server and other.installation]
     # `tip` is the last series of the restored history. If it has no installation id, use that of its server's others.
-    installation = history.tip.installation or next(iter(same_server), "")
-    others = [
+    installation = history.tip.installation or next(iter(ids_of_server), "")
+    not_contained = [
         other
         for other in every
         if may_share_installation(history.tip, other) and contains.get(other.name, -1) < other.end
     ]
     async with connected(dsn) as connection, connection.transaction() as transaction:
         await backup_lineage.record_contained_positions(transaction, contains)
-        await backup_lineage.abandon(transaction, {other.name: other.end for other in others})
+        await backup_lineage.abandon(transaction, {other.name: other.end for other in not_contained})
         if installation:
             await backup_lineage.rename_installation(transaction, installation)
 

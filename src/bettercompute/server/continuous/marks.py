@@ -48,6 +48,7 @@ class WalMarkQueue:
         self.lost: list[str] = []
         """The key files that are missing or damaged. Only earlier uploads have them."""
         self._keys: Mapping[str, bytes] = {}
+        """The files in the last mark that had keys."""
         self._lost_roots: set[str] = set()
         self._must_include_keys = True
         self._contents: dict[Path, bytes | None] = {}
@@ -72,6 +73,8 @@ class WalMarkQueue:
         self._must_include_keys = True
 
     async def _changed_keys(self, config_path: Path | None, *, now_ms: int) -> bytes | None:
+        """Return the packed key files, or None if the next mark needs none. This also updates `lost`."""
+
         def read() -> dict[str, bytes]:
             self.unreadable = []
             return backup.small_parts(self._config, config_path=config_path, read=self._read)
@@ -87,7 +90,8 @@ class WalMarkQueue:
         # Read the files through `take_snapshot`, so that they are not caught in the middle of a key rotation.
         snapshot, parts = await dumps.take_snapshot(self._dsn, read=read)
         await snapshot.release()
-        lost_before, self.lost = self.lost, self._lost_in(KeyFiles(parts=parts).folder, needs)
+        lost_before = self.lost
+        self.lost = self._lost_in(KeyFiles(parts=parts).folder, needs)
         if (parts, self.lost) == (self._keys, lost_before) and not self._must_include_keys:
             return None
         self._keys, self._must_include_keys = parts, False

@@ -1,8 +1,8 @@
 """List, read and check the files of the database's continuous backup.
 
-A *piece* (`Chunk`) is one uploaded file: a base backup, a part of one, or a stretch of the write-ahead log.
+A *chunk* is one uploaded file: a base backup, a part of one, or a stretch of the write-ahead log.
 The *target* is the folder or bucket that holds the backup. A *series* is the unbroken write-ahead log (WAL) that one
-run of the server uploads, with its base backups. Its *head* is a small file that names its newest pieces, and its
+run of the server uploads, with its base backups. Its *head* is a small file that names its newest chunks, and its
 *origin* names the earlier series that it continues. `catalog` describes the layout.
 """
 
@@ -32,44 +32,44 @@ async def read_catalog(target: Target, *, server: str = "") -> list[Series]:
     # The heads come first, so that the listing has all that they name, even while a server writes.
     surveyed = await HeadReader().read(target)
     known = {series.name: series for series in surveyed if server in ("", series.server)}
-    pieces = defaultdict(set, {name: set(series.pieces) for name, series in known.items()})
+    chunks = defaultdict(set, {name: set(series.pieces) for name, series in known.items()})
     for name in await target.names(f"{server}/" if server else ""):
-        if piece := Chunk.named(name):
-            pieces[piece.series].add(piece)
-    every = []
-    for name, own in pieces.items():
+        if chunk := Chunk.named(name):
+            chunks[chunk.series].add(chunk)
+    all_series = []
+    for name, own in chunks.items():
         series = known.get(name) or Series(name=name, pieces=(), head=None)
-        found = own | (series.head or Head()).inherited(pieces)
-        every.append(replace(series, pieces=sorted(found, key=lambda piece: (piece.start, piece.number))))
-    return _with_inferred_origins([series for series in every if not _is_left_over(series, every)])
+        found = own | (series.head or Head()).inherited(chunks)
+        all_series.append(replace(series, pieces=sorted(found, key=lambda chunk: (chunk.start, chunk.number))))
+    return _with_inferred_origins([series for series in all_series if not _is_left_over(series, all_series)])
 
 
-async def drop_log_added_during_listing(target: Target, every: Sequence[Series]) -> list[Series]:
+async def drop_log_added_during_listing(target: Target, all_series: Sequence[Series]) -> list[Series]:
     """Leave out the log that a running server has added during the listing, which would make its head look stale."""
-    # `unconfirmed` are the log pieces beyond `end`, the log position that the series' head has recorded.
-    if not any(series.unconfirmed for series in every):
-        return list(every)
+    # `unconfirmed` are the log chunks beyond `end`, the log position that the series' head has recorded.
+    if not any(series.unconfirmed for series in all_series):
+        return list(all_series)
     ends = {series.name: series.end for series in await HeadReader().read(target)}
-    later = {piece for series in every if ends.get(series.name, 0) > series.end for piece in series.unconfirmed}
-    return [replace(series, pieces=[piece for piece in series.pieces if piece not in later]) for series in every]
+    later = {chunk for series in all_series if ends.get(series.name, 0) > series.end for chunk in series.unconfirmed}
+    return [replace(series, pieces=[chunk for chunk in series.pieces if chunk not in later]) for series in all_series]
 
 
-def _is_left_over(series: Series, every: Sequence[Series]) -> bool:
+def _is_left_over(series: Series, all_series: Sequence[Series]) -> bool:
     """Return whether `series` has expired and only stray files remain, as when the storage has lost a deletion."""
     # `files` are the paths of its heads and its origin, and `bases` are its base backups.
     if series.files or series.bases:
         return False
-    starts = [base.start for other in every if other.server == series.server for base in other.bases]
-    return bool(starts) and all(piece.end <= min(starts) for piece in series.pieces)
+    starts = [base.start for other in all_series if other.server == series.server for base in other.bases]
+    return bool(starts) and all(chunk.end <= min(starts) for chunk in series.pieces)
 
 
-def _with_inferred_origins(every: Sequence[Series]) -> list[Series]:
+def _with_inferred_origins(all_series: Sequence[Series]) -> list[Series]:
     """Guess the parent of each series of format 1 or 2, which does not record one.
 
     The likely parent is the last series whose log ends before this one's log begins.
     """
     done: list[Series] = []
-    for series in sorted(every, key=lambda other: other.origin.began_ms if other.origin else 0):
+    for series in sorted(all_series, key=lambda other: other.origin.began_ms if other.origin else 0):
         done.append(_with_inferred_origin(series, earlier=done))
     return done
 
@@ -99,28 +99,29 @@ def _may_continue(series: Series, earlier: Series) -> bool:
     return series.server == earlier.server or earlier.log[-1].at_ms <= series.origin.began_ms
 
 
-async def fetch(target: Source, pieces: Sequence[Chunk]) -> AsyncGenerator[tuple[Chunk, bytes, str]]:
-    """Yield each piece with its stored bytes and its fault: `missing`, `damaged`, or empty if it is intact."""
-    reads = (asyncio.create_task(target.read(piece.name, bytes_max=FILE_BYTES_MAX)) for piece in pieces)
+async def fetch(target: Source, chunks: Sequence[Chunk]) -> AsyncGenerator[tuple[Chunk, bytes, str]]:
+    """Yield each chunk with its stored bytes and its fault: `missing`, `damaged`, or empty if it is intact."""
+    reads = (asyncio.create_task(target.read(chunk.name, bytes_max=FILE_BYTES_MAX)) for chunk in chunks)
+    # `reads` is lazy: taking a task from it starts that read. Each finished read makes way for one more.
     running = deque(itertools.islice(reads, _READS_AT_ONCE))
     try:
-        for piece in pieces:
+        for chunk in chunks:
             stored = await running.popleft()
             running.extend(itertools.islice(reads, 1))
             if stored is None:
-                yield piece, b"", "missing"
+                yield chunk, b"", "missing"
             else:
-                yield piece, stored, "" if catalog.digest_of(stored) == piece.digest else "damaged"
+                yield chunk, stored, "" if catalog.digest_of(stored) == chunk.digest else "damaged"
     finally:
         for task in running:
             task.cancel()
         await asyncio.gather(*running, return_exceptions=True)
 
 
-def describe_missing_files(every: Sequence[Series]) -> list[str]:
+def describe_missing_files(all_series: Sequence[Series]) -> list[str]:
     """Return a message for each file that is missing from the listing."""
     faults = []
-    for series in every:
+    for series in all_series:
         if series.head is None and series.pieces:
             faults.append(describe_missing_head(series))
         elif series.origin is None and series.bases:
@@ -136,23 +137,27 @@ def describe_missing_head(series: Series) -> str:
 
 
 async def find_file_faults(
-    target: Target, every: Sequence[Series], *, reads_all: bool, note: Callable[[str], None] = lambda _: None
+    target: Target, all_series: Sequence[Series], *, reads_all: bool, note: Callable[[str], None] = lambda _: None
 ) -> list[str]:
-    """Return a message for each missing file, and with `reads_all` also for each damaged file."""
-    count, progress, bad = itertools.count(1), Progress(note), dict[Chunk, str]()
+    """Return a message for each missing file, and each damaged one. Without `reads_all`, read only the newest."""
+    count = itertools.count(1)
+    progress = Progress(note)
+    bad: dict[Chunk, str] = {}
     to_read = [
-        listed for series in every for listed in (series.own_chunks if reads_all else (series.head or Head()).newest)
+        listed
+        for series in all_series
+        for listed in (series.own_chunks if reads_all else (series.head or Head()).newest)
     ]
-    async for piece, _, fault in fetch(target, to_read):
+    async for chunk, _, fault in fetch(target, to_read):
         if fault:
-            bad[piece] = fault
+            bad[chunk] = fault
         progress.say(f"checked {next(count):,} of {len(to_read):,} files")
     # List the target again before reporting: a running server may have deleted expired files in the meantime.
-    if bad or describe_missing_files(every):
-        names = {series.name for series in every}
-        every = [series for series in await read_catalog(target) if series.name in names]
-    wanted = {piece for series in every if has_data(series) for piece in series.pieces}
+    if bad or describe_missing_files(all_series):
+        names = {series.name for series in all_series}
+        all_series = [series for series in await read_catalog(target) if series.name in names]
+    wanted = {chunk for series in all_series if has_data(series) for chunk in series.pieces}
     return [
-        *describe_missing_files(every),
-        *(f"{piece.name} is {fault}" for piece, fault in bad.items() if piece in wanted),
+        *describe_missing_files(all_series),
+        *(f"{chunk.name} is {fault}" for chunk, fault in bad.items() if chunk in wanted),
     ]

@@ -1,10 +1,10 @@
 """Download what a restore needs, and replay it in a scratch folder.
 
-The *target* is the folder or bucket that holds the backup. A *piece* is one uploaded file. A *plan* lists the pieces
+The *target* is the folder or bucket that holds the backup. A *chunk* is one uploaded file. A *plan* lists the chunks
 for one way to restore: a base backup, the write-ahead log after it, and the key files. A *series* is the log of one run
 of the server, and a *history* is the chain of series that one database has gone through. The target is only read.
 
-A piece is a `Chunk`; one of the kind `PART` is a slice of a base backup. A *head* is a series' JSON file in `heads/`.
+A chunk of the kind `PART` is a slice of a base backup. A *head* is a series' JSON file in `heads/`.
 """
 
 from __future__ import annotations
@@ -44,22 +44,23 @@ class Job:
     wish: RestoreOptions
     """The operator's options, such as the time to restore to."""
     identities: Sequence[Any]
-    """The age private keys that decrypt the pieces."""
+    """The age private keys that decrypt the chunks."""
     note: Callable[[str], None]
     """Prints progress or a warning for the operator."""
 
 
 class _Cache:
-    """Caches pieces in a folder, so that a second attempt need not download them again."""
+    """A `Source` that caches chunks in a folder, so that a second attempt need not download them again."""
 
     def __init__(self, target: Source, folder: Path) -> None:
         self._target = target
         self._folder = folder
 
     async def read(self, file: str, *, bytes_max: int) -> bytes | None:
-        path, piece = self._folder / cached_file_name(file), Chunk.named(file)
+        path = self._folder / cached_file_name(file)
+        chunk = Chunk.named(file)
         with contextlib.suppress(FileNotFoundError):
-            if piece and catalog.digest_of(stored := path.read_bytes()) == piece.digest:
+            if chunk and catalog.digest_of(stored := path.read_bytes()) == chunk.digest:
                 return stored
         if (downloaded := await self._target.read(file, bytes_max=bytes_max)) is not None:
             path.write_bytes(downloaded)
@@ -73,12 +74,12 @@ def cached_file_name(file: str) -> str:
 
 def catalog_of(target: Target) -> list[Series]:
     """Return the target's series. Refuse if the backup is in a subfolder of the target."""
-    every = asyncio.run(read_catalog(target))
-    if not every:
+    all_series = asyncio.run(read_catalog(target))
+    if not all_series:
         folders = _subfolders_with_heads(asyncio.run(target.names("")))
         if folders:
             raise refuse(Reason.CONFLICT, f"the backup is in a folder below the target: add /{' or /'.join(folders)}")
-    return asyncio.run(drop_log_added_during_listing(target, every))
+    return asyncio.run(drop_log_added_during_listing(target, all_series))
 
 
 def _subfolders_with_heads(paths: Sequence[str]) -> list[str]:
@@ -109,10 +110,12 @@ def download(job: Job, choice: RestoreSelection, scratch: Path, *, kept: Path | 
 
 def prepare_matching_keys(job: Job, choice: RestoreSelection, plan: RestorePlan, scratch: Path, *, dsn: str) -> str:
     """Give `scratch` the keys that the replayed database needs. Return a sentence about any that the backup lacks."""
-    [planned_keys], keys = plan.keys, KeyFiles.read(scratch / KEYS)
+    keys = KeyFiles.read(scratch / KEYS)
+    [planned_keys] = plan.keys
     # `keys.lost` names the key files that the server had found missing or damaged.
     needs = asyncio.run(_needs_of(dsn, files=keys.lost))
-    chosen, fallbacks = keys.folder, _earlier_folders(job, choice, plan, scratch)
+    chosen = keys.folder
+    fallbacks = _earlier_folders(job, choice, plan, scratch)
     if job.wish.until_ms is not None and job.wish.until_ms < planned_keys.at_ms:
         # The plan's keys were saved after the restore time, so the previous snapshot of the key folder may fit better.
         before, after = next(fallbacks, None), chosen
@@ -138,24 +141,25 @@ async def _needs_of(dsn: str, *, files: Sequence[str]) -> KeyRequirements:
 
 def _earlier_folders(job: Job, choice: RestoreSelection, plan: RestorePlan, scratch: Path) -> Iterator[Files]:
     """Yield the history's snapshots of the key folder that precede the plan's snapshot, the latest first."""
-    [planned_keys], history = plan.keys, choice.history
+    [planned_keys] = plan.keys
+    history = choice.history
     log = history.log[: history.log.index(plan.log[-1])] if plan.log[-1] in history.log else []
-    # In a `LOG` or `KEYS` piece, (series, number) identifies a version of the key files.
-    used_versions = dict.fromkeys((piece.series, piece.number) for piece in log if not piece.shares_keys(planned_keys))
-    piece_by_version = {
-        (piece.series, piece.number): piece for series in history.series for piece in series.of(ChunkKind.KEYS)
+    # In a `LOG` or `KEYS` chunk, (series, number) identifies a version of the key files.
+    used_versions = dict.fromkeys((chunk.series, chunk.number) for chunk in log if not chunk.shares_keys(planned_keys))
+    chunk_by_version = {
+        (chunk.series, chunk.number): chunk for series in history.series for chunk in series.of(ChunkKind.KEYS)
     }
     for version in reversed(used_versions):
-        if version in piece_by_version and (found := _saved_keys(job, piece_by_version[version], scratch)):
+        if version in chunk_by_version and (found := _saved_keys(job, chunk_by_version[version], scratch)):
             yield found.folder
 
 
-def _saved_keys(job: Job, piece: Chunk, scratch: Path) -> KeyFiles | None:
-    """Return the key files in a piece. None: the piece is damaged, or has another signer or recovery key."""
-    stored = asyncio.run(job.target.read(piece.name, bytes_max=FILE_BYTES_MAX))
+def _saved_keys(job: Job, chunk: Chunk, scratch: Path) -> KeyFiles | None:
+    """Return the key files in a chunk. None: the chunk is damaged, or has another signer or recovery key."""
+    stored = asyncio.run(job.target.read(chunk.name, bytes_max=FILE_BYTES_MAX))
     with contextlib.suppress(Refused):
-        if stored and catalog.digest_of(stored) == piece.digest:
-            data = packing.unpack(piece, stored, identities=job.identities, signer=job.wish.signer)
+        if stored and catalog.digest_of(stored) == chunk.digest:
+            data = packing.unpack(chunk, stored, identities=job.identities, signer=job.wish.signer)
             (scratch / KEYS).write_bytes(data)
             return KeyFiles.read(scratch / KEYS)
     return None
@@ -165,7 +169,7 @@ def _incomplete_backup_error(choice: RestoreSelection, faults: Sequence[Fault]) 
     history = choice.history
     earlier = history.series[: history.series.index(choice.series)]
     # Suggest the latest time that can still be restored: in this series, or else the end of an earlier series.
-    # `history.own` leaves out the pieces that a series has inherited, or that are not part of this history.
+    # `history.own` leaves out the chunks that a series has inherited, or that are not part of this history.
     earlier_ms = [log[-1].at_ms - 1 for series in earlier if series.bases and (log := history.own(series, series.log))]
     intact_ms = max(fault.intact_until_ms for fault in faults)
     intact_ms = intact_ms or max((at_ms for at_ms in earlier_ms if at_ms < choice.plans[-1].base.at_ms), default=0)
@@ -180,27 +184,30 @@ def _suggest_alternative(intact_ms: int) -> str:
 
 
 async def _download(job: Job, plan: RestorePlan, scratch: Path, kept: Path | None) -> Fault | None:
-    pieces, progress, count, size_bytes = plan.pieces, Progress(job.note), 0, 0
+    chunks = plan.pieces
+    progress = Progress(job.note)
+    count = size_bytes = 0
     with (scratch / embedded_replay.BASE).open("wb") as base:
-        async with contextlib.aclosing(fetch(_Cache(job.target, kept) if kept else job.target, pieces)) as fetched:
-            async for piece, stored, fault_state in fetched:
+        async with contextlib.aclosing(fetch(_Cache(job.target, kept) if kept else job.target, chunks)) as fetched:
+            async for chunk, stored, fault_state in fetched:
                 if fault_state:
-                    return plan.fault(piece, fault_state)
-                data = packing.unpack(piece, stored, identities=job.identities, signer=job.wish.signer)
-                if piece.kind is ChunkKind.LOG:
-                    embedded_replay.add_log(scratch, data, start=piece.start)
-                elif piece.kind is ChunkKind.PART:
+                    return plan.fault(chunk, fault_state)
+                data = packing.unpack(chunk, stored, identities=job.identities, signer=job.wish.signer)
+                if chunk.kind is ChunkKind.LOG:
+                    embedded_replay.add_log(scratch, data, start=chunk.start)
+                elif chunk.kind is ChunkKind.PART:
                     base.write(data)
                 else:
                     (scratch / KEYS).write_bytes(data)
                 count, size_bytes = count + 1, size_bytes + len(stored)
-                progress.say(f"downloaded {count:,} of {len(pieces):,} files, {size_bytes / 1e6:,.0f} MB")
+                progress.say(f"downloaded {count:,} of {len(chunks):,} files, {size_bytes / 1e6:,.0f} MB")
     return None
 
 
 def replay(job: Job, plan: RestorePlan, scratch: Path) -> tuple[int, int]:
     """Build a PostgreSQL cluster from the downloads. Return the log position that it has reached, and its time."""
-    end, until = plan.log[-1].end, None
+    end = plan.log[-1].end
+    until = None
     # No commit before the log position `stops_after` is later than the requested time.
     if plan.stops_after is not None and job.wish.until_ms is not None:
         until = ReplayTarget(position=plan.stops_after, time_ms=job.wish.until_ms)
@@ -212,5 +219,5 @@ def replay(job: Job, plan: RestorePlan, scratch: Path) -> tuple[int, int]:
             Reason.CONFLICT,
             f"{problem}, so nothing was restored: {_suggest_alternative(plan.time_before(replayed.position))}",
         )
-    # Cap the time so that --until accepts it: a piece covers only the commits before its `at_ms`.
+    # Cap the time so that --until accepts it: a chunk covers only the commits before its `at_ms`.
     return replayed.position, min(replayed.commit_ms or plan.base.at_ms, plan.log[-1].at_ms - 1)

@@ -1,13 +1,13 @@
 """Choose what a restore reads: first the history, and then the position in it. Refuse if either is ambiguous.
 
-A *series* is the unbroken write-ahead log (WAL) that one run of the server uploads, with its base backups. A *piece* is
-one uploaded file. Each piece of the log has the time of its upload, `at_ms`, and covers the commits before that time. A
+A *series* is the unbroken write-ahead log (WAL) that one run of the server uploads, with its base backups. A *chunk* is
+one uploaded file. Each chunk of the log has the time of its upload, `at_ms`, and covers the commits before that time. A
 *history* is the chain of series that one database has gone through, and its *tip* is the last of them. A history is
-*live* unless an operator has abandoned it. A *crossing* is a piece during which the server's clock passed the requested
+*live* unless an operator has abandoned it. A *crossing* is a chunk during which the server's clock passed the requested
 time. A clock that was set back causes several.
 
 The *target* is the folder or bucket that holds the backup. A series' *head* is the file that says how far its log
-goes. Its *origin* says who signs it, and which earlier series it contains or has abandoned. A piece's `end` is a log
+goes. Its *origin* says who signs it, and which earlier series it contains or has abandoned. A chunk's `end` is a log
 position (LSN), and `history.ends` has the position up to which each series belongs to the history.
 """
 
@@ -40,7 +40,7 @@ class RestoreOptions:
     history: str = ""
     server: str = ""
     signer: bytes | None = None
-    """Identifies the key that must have signed the pieces."""
+    """Identifies the key that must have signed the chunks."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,12 +56,12 @@ class RestoreSelection:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Crossing:
-    """A piece of the log during which the server's clock passed the wanted time."""
+    """A chunk of the log during which the server's clock passed the wanted time."""
 
     series: Series
-    piece: Chunk
+    chunk: Chunk
     from_ms: int
-    """The time of the previous piece."""
+    """The time of the previous chunk."""
     stops_after: int
     """The log position from which the replay looks for the first commit after the wanted time."""
     bases: Sequence[Chunk]
@@ -69,21 +69,23 @@ class _Crossing:
 
     @property
     def is_jump(self) -> bool:
-        return self.piece.at_ms - self.from_ms > _STEP_MS_MAX
+        return self.chunk.at_ms - self.from_ms > _STEP_MS_MAX
 
 
-def select_restore(every: Sequence[Series], wish: RestoreOptions) -> RestoreSelection:
+def select_restore(all_series: Sequence[Series], options: RestoreOptions) -> RestoreSelection:
     """Return how to restore, or refuse with the option that is needed."""
-    histories = _matching_histories(every, wish)
+    histories = _matching_histories(all_series, options)
     live = [history for history in histories if not history.is_abandoned] or histories
-    if wish.until_ms is None:
-        choice = _to_the_end(_only_history(live), every)
+    if options.until_ms is None:
+        choice = _select_end(_only_history(live), all_series)
     else:
-        choice = _to_a_time(_history_covering(wish.until_ms, live, histories), wish.until_ms, wish.occurrence)
+        choice = _select_time(
+            _history_covering(options.until_ms, live, histories), options.until_ms, options.occurrence
+        )
         if choice.history.is_abandoned and not live[0].is_abandoned:
-            choice = _accept_abandoned(live, choice, wish.until_ms)
-    if wish.signer is not None:
-        _check_signer(choice.series, every, wish.signer.hex())
+            choice = _accept_abandoned(live, choice, options.until_ms)
+    if options.signer is not None:
+        _check_signer(choice.series, all_series, options.signer.hex())
     return choice
 
 
@@ -128,7 +130,7 @@ def _only_history(histories: Sequence[History]) -> History:
     raise refuse(Reason.CONFLICT, f"{problem} ({'; '.join(lines)}): {fix}")
 
 
-def _to_the_end(history: History, all_series: Sequence[Series]) -> RestoreSelection:
+def _select_end(history: History, all_series: Sequence[Series]) -> RestoreSelection:
     tip = history.tip
     if tip.head is None:
         spans = history.spans()
@@ -150,9 +152,9 @@ def _to_the_end(history: History, all_series: Sequence[Series]) -> RestoreSelect
 
 
 def _stale_head_warnings(series: Series) -> list[str]:
-    """Warn if the log continues past the head. One such piece is normal, because it is uploaded before the head."""
+    """Warn if the log continues past the head. One such chunk is normal, because it is uploaded before the head."""
     after_head = series.unconfirmed
-    if len({piece.at_ms for piece in after_head}) < 2:
+    if len({chunk.at_ms for chunk in after_head}) < 2:
         return []
     problem = (
         f"the log goes on until {time_text(after_head[-1].at_ms)}, but its head ends earlier, and so does a restore"
@@ -165,8 +167,8 @@ def _history_covering(until_ms: int, live: Sequence[History], histories: Sequenc
     candidates = live
     if not any(_crossings(history, until_ms) for history in live):
         candidates = [history for history in histories if _crossings(history, until_ms)] or live
-    places = {tuple(crossing.piece for crossing in _crossings(history, until_ms)) for history in candidates}
-    # If all histories cross the time in the same pieces, they fork later, and any of them will do.
+    places = {tuple(crossing.chunk for crossing in _crossings(history, until_ms)) for history in candidates}
+    # If all histories cross the time in the same chunks, they fork later, and any of them will do.
     return candidates[0] if len(places) == 1 else _only_history(candidates)
 
 
@@ -178,8 +180,8 @@ def _accept_abandoned(live: Sequence[History], choice: RestoreSelection, until_m
     abandoned = choice.history
     problem = f"only the abandoned history {abandoned.tip.name} has {time_text(until_ms)}"
     for history in live:
-        earlier = [piece for piece in history.log if 0 < piece.at_ms <= until_ms]
-        if any(abandoned.ends.get(piece.series, 0) < piece.end for piece in earlier):
+        earlier = [chunk for chunk in history.log if 0 < chunk.at_ms <= until_ms]
+        if any(abandoned.ends.get(chunk.series, 0) < chunk.end for chunk in earlier):
             problem += f", and it lacks what {history.tip.name} had saved by then"
             fix = f"give --until {time_text(earlier[-1].at_ms - 1)}, or choose it with --history {abandoned.tip.name}"
             raise refuse(Reason.CONFLICT, f"{problem}: {fix}")
@@ -187,58 +189,59 @@ def _accept_abandoned(live: Sequence[History], choice: RestoreSelection, until_m
 
 
 def _crossings(history: History, until_ms: int) -> list[_Crossing]:
-    """Return the pieces in which the clock passed `until_ms`, in log order. Several mean that it went back."""
+    """Return the chunks in which the clock passed `until_ms`, in log order. Several mean that it went back."""
     found: list[_Crossing] = []
     for series in history.series:
         own = set(history.own(series, series.log))
-        new = [crossing for crossing in _crossings_in(series, until_ms) if crossing.bases and crossing.piece in own]
+        new = [crossing for crossing in _crossings_in(series, until_ms) if crossing.bases and crossing.chunk in own]
         found += [crossing for crossing in new if not any(_repeats(crossing, earlier) for earlier in found)]
     return found
 
 
 def _repeats(crossing: _Crossing, earlier: _Crossing) -> bool:
     """Return whether a crossing is a duplicate: after the target has moved, a series saves the same log again."""
-    # `follows` is the inherited base backup, and then the last piece of each series since.
+    # `follows` is the inherited base backup, and then the last chunk of each series since.
     tails = crossing.series.head.follows[1:] if crossing.series.head else ()
     return any(
-        tail.series == earlier.series.name and crossing.stops_after <= tail.end < earlier.piece.end for tail in tails
+        tail.series == earlier.series.name and crossing.stops_after <= tail.end < earlier.chunk.end for tail in tails
     )
 
 
 def _crossings_in(series: Series, until_ms: int) -> Iterator[_Crossing]:
-    """Yield each piece whose time is after `until_ms`, while that of the previous piece is not.
+    """Yield each chunk whose time is after `until_ms`, while that of the previous chunk is not.
 
-    A piece's time is read just before its end position, so the piece may hold a commit after that time. The replay's
-    search therefore begins one piece earlier. With pieces at 10:00, 10:01 and 10:02 and a wanted time of 10:01:30, the
+    A chunk's time is read just before its end position, so the chunk may hold a commit after that time. The replay's
+    search therefore begins one chunk earlier. With chunks at 10:00, 10:01 and 10:02 and a wanted time of 10:01:30, the
     third is the crossing, and the search begins where the first ends.
     """
-    recent_ends = [0]  # of the last two pieces that were not after `until_ms`
-    previous_ms = until_ms  # so that the first piece can be a crossing
-    # A piece that ends on a WAL segment boundary repeats the previous piece's time, or has none. Skip such pieces.
-    timed_log = [piece for piece in series.log if piece.at_ms]
-    for at_ms, pieces in itertools.groupby(timed_log, key=lambda log_piece: log_piece.at_ms):
-        piece = next(pieces)
+    recent_ends = [0]  # of the last two chunks that were not after `until_ms`
+    previous_ms = until_ms  # so that the first chunk can be a crossing
+    # A chunk that ends on a WAL segment boundary repeats the previous chunk's time, or has none. Skip such chunks.
+    timed_log = [chunk for chunk in series.log if chunk.at_ms]
+    for at_ms, chunks in itertools.groupby(timed_log, key=lambda log_chunk: log_chunk.at_ms):
+        chunk = next(chunks)
         if at_ms <= until_ms:
-            recent_ends = [*recent_ends[-1:], piece.end]
+            recent_ends = [*recent_ends[-1:], chunk.end]
         elif previous_ms <= until_ms:
             start = recent_ends[0]
-            bases = [base for base in series.bases if _precedes(base, piece, start=start, until_ms=until_ms)]
-            yield _Crossing(series=series, piece=piece, from_ms=previous_ms, stops_after=start, bases=bases)
+            bases = [base for base in series.bases if _precedes(base, chunk, start=start, until_ms=until_ms)]
+            yield _Crossing(series=series, chunk=chunk, from_ms=previous_ms, stops_after=start, bases=bases)
             recent_ends = []
         previous_ms = at_ms
 
 
-def _precedes(base: Chunk, piece: Chunk, *, start: int, until_ms: int) -> bool:
-    """Return whether a base backup is early enough for the crossing `piece`, whose search begins at `start`."""
+def _precedes(base: Chunk, chunk: Chunk, *, start: int, until_ms: int) -> bool:
+    """Return whether a base backup is early enough for the crossing `chunk`, whose search begins at `start`."""
     ends_before_search = base.end <= start
-    was_complete_in_time = base.end <= piece.end and base.at_ms <= until_ms
+    was_complete_in_time = base.end <= chunk.end and base.at_ms <= until_ms
     return ends_before_search or was_complete_in_time
 
 
-def _to_a_time(history: History, until_ms: int, occurrence: int | None) -> RestoreSelection:
-    crossings, warnings = _crossings(history, until_ms), []
+def _select_time(history: History, until_ms: int, occurrence: int | None) -> RestoreSelection:
+    crossings = _crossings(history, until_ms)
+    warnings = []
     if not crossings:
-        raise _out_of_reach(history, until_ms)
+        raise _out_of_reach_error(history, until_ms)
     if occurrence is not None and occurrence <= len(crossings):
         crossing = crossings[occurrence - 1]
     elif occurrence is None and history.log[-1].at_ms > until_ms and _is_unambiguous(crossings):
@@ -246,10 +249,11 @@ def _to_a_time(history: History, until_ms: int, occurrence: int | None) -> Resto
         if len(crossings) > 1:
             warnings.append("the server's clock had jumped over that time and back: this is when it passed it again")
     else:
-        raise _ambiguous(history, crossings, until_ms)
+        # `occurrence` is too high, or the clock was set back: the log passes the time again, or ends before it.
+        raise _ambiguous_time_error(history, crossings, until_ms)
     series = crossing.series
     plans = [
-        replace(series.plan(base, end=crossing.piece.end), stops_after=max(crossing.stops_after, base.end))
+        replace(series.plan(base, end=crossing.chunk.end), stops_after=max(crossing.stops_after, base.end))
         for base in reversed(crossing.bases)
     ]
     return RestoreSelection(history=history, series=series, plans=plans, warnings=warnings)
@@ -260,9 +264,9 @@ def _is_unambiguous(crossings: Sequence[_Crossing]) -> bool:
     return len(crossings) == 1 or (all(crossing.is_jump for crossing in crossings[:-1]) and not crossings[-1].is_jump)
 
 
-def _ambiguous(history: History, crossings: Sequence[_Crossing], until_ms: int) -> BetterComputeError:
+def _ambiguous_time_error(history: History, crossings: Sequence[_Crossing], until_ms: int) -> BetterComputeError:
     places = "; ".join(
-        f"{number}: between {time_text(crossing.from_ms)} and {time_text(crossing.piece.at_ms)}"
+        f"{number}: between {time_text(crossing.from_ms)} and {time_text(crossing.chunk.at_ms)}"
         for number, crossing in enumerate(crossings, start=1)
     )
     problem = (
@@ -272,8 +276,9 @@ def _ambiguous(history: History, crossings: Sequence[_Crossing], until_ms: int) 
     return refuse(Reason.CONFLICT, f"{problem}, as the server's clock had it ({places}): {fix}")
 
 
-def _out_of_reach(history: History, until_ms: int) -> BetterComputeError:
-    spans, wanted = history.spans(), time_text(until_ms)
+def _out_of_reach_error(history: History, until_ms: int) -> BetterComputeError:
+    spans = history.spans()
+    wanted = time_text(until_ms)
     if not spans:
         return refuse(Reason.CONFLICT, f"{history.tip.name} has no complete base backup: restore a dump")
     if before := [to_ms for _, to_ms in spans if to_ms < until_ms]:
@@ -286,7 +291,7 @@ def _out_of_reach(history: History, until_ms: int) -> BetterComputeError:
 
 
 def _check_signer(series: Series, all_series: Sequence[Series], signer: str) -> None:
-    """Give a helpful error if `signer` belongs to another server. The real check is the signature on each piece."""
+    """Give a helpful error if `signer` belongs to another server. The real check is the signature on each chunk."""
     if series.origin and series.origin.signer not in ("", signer) and (signed := _signed_by(all_series, signer)):
         problem = f"this signer is that of server {signed[0].server}, but server {series.server} saved that time"
         fix = f"give the signer that you kept of {series.server}, or restore the other's data with --server"

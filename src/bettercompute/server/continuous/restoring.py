@@ -6,8 +6,8 @@ The *target* is the folder or bucket that holds the backup. A *history* is the c
 target has several if, for example, an old image of the server was booted. *Recovery holds* pause work that the lost
 changes may affect.
 
-Each run of a server writes one *series* of uploaded files, which are called *pieces*. A history is named after its last
-series, the `tip`. A piece of the log has only the commits before its `at_ms`, hence `at_ms - 1`. `choice.plans` are the
+Each run of a server writes one *series* of uploaded files, which are called *chunks*. A history is named after its last
+series, the `tip`. A chunk of the log has only the commits before its `at_ms`, hence `at_ms - 1`. `choice.plans` are the
 ways to restore a series, the shortest first. `job.wish` has the operator's options.
 """
 
@@ -139,7 +139,7 @@ def _check_not_within_upgrade(saved: backup_file.Backup, choice: RestoreSelectio
     """
     if until_ms is None or saved.manifest["schema"] <= migrations.read()[-1].version:
         return
-    if earlier_ms := [piece.at_ms - 1 for piece in choice.history.log if piece.at_ms <= until_ms]:
+    if earlier_ms := [chunk.at_ms - 1 for chunk in choice.history.log if chunk.at_ms <= until_ms]:
         problem = f"that time needs an upload of better-compute {saved.manifest['release']}, whose schema is newer"
         fix = f"install that version, or if the upgrade came after it, give --until {time_text(max(earlier_ms))}"
         raise refuse(Reason.CONFLICT, f"{problem} than that of this release: {fix}")
@@ -166,14 +166,14 @@ def _last_upload_of_other_histories(choice: RestoreSelection, all_series: Sequen
         for other in histories_of(all_series)
         if other.tip.name != choice.history.tip.name and not other.is_abandoned
     )
-    return max((piece.at_ms for history in others for piece in history.log[-1:]), default=0)
+    return max((chunk.at_ms for history in others for chunk in history.log[-1:]), default=0)
 
 
 @contextlib.contextmanager
 def _downloads(folder: Path, choice: RestoreSelection, job: Job) -> Iterator[Path]:
     """Yield a download folder that survives a failure. Files of an earlier attempt stay only if they are usable."""
     folder.mkdir(mode=0o700, exist_ok=True)
-    wanted = {replaying.cached_file_name(piece.name) for piece in choice.series.pieces}
+    wanted = {replaying.cached_file_name(chunk.name) for chunk in choice.series.pieces}
     for path in folder.iterdir():
         if path.name not in wanted:
             path.unlink()
@@ -203,12 +203,13 @@ def verify(job: Job) -> VerificationResult:
     Call it in the main thread, outside an event loop.
     """
     all_series = replaying.catalog_of(job.target)
-    choice, replayed_to = select_restore(all_series, job.wish), None
+    choice = select_restore(all_series, job.wish)
+    replayed_to = None
     asyncio.run(recorded_settings.read_and_warn(job.target, choice.history.tip.server, note=job.note))
-    series = (
+    checked_series = (
         choice.history.series if job.wish.history else [candidate for candidate in all_series if has_data(candidate)]
     )
-    faults = asyncio.run(find_file_faults(job.target, series, reads_all=True, note=job.note))
+    faults = asyncio.run(find_file_faults(job.target, checked_series, reads_all=True, note=job.note))
     # `identities` are the private keys that decrypt the backup.
     if job.identities or not choice.plans[0].base.is_encrypted:
         with tempfile.TemporaryDirectory(prefix="better-compute-verify-") as folder:
@@ -222,5 +223,5 @@ def verify(job: Job) -> VerificationResult:
                         faults.append(missing_keys)
             except Refused as refusal:
                 faults.append(str(refusal))
-    files = sum(len(candidate.own_chunks) for candidate in series)
+    files = sum(len(series.own_chunks) for series in checked_series)
     return VerificationResult(history=choice.history.tip.name, files=files, faults=faults, replayed_to=replayed_to)

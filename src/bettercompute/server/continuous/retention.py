@@ -1,7 +1,7 @@
 """Decide which files of a continuous backup have expired.
 
-Each run of a server writes a series: base backups and write-ahead log, in files called pieces or chunks. A series' head
-names its newest pieces. Its origin lists the earlier series that the database contains or that an operator has
+Each run of a server writes a series: base backups and write-ahead log, in files called chunks. A series' head
+names its newest chunks. Its origin lists the earlier series that the database contains or that an operator has
 abandoned (see `catalog`). A history is the sequence of series that one database has gone through, and its tip is the
 last one. `own` is always the list of this server's series.
 
@@ -24,7 +24,8 @@ def find_oldest_needed_base(history: History, *, before_ms: int, now_ms: int, sp
 
     A clock that is far ahead makes every base backup look old, so the newest `spare` ones are never the result.
     """
-    bases, anchor = history.bases, None
+    bases = history.bases
+    anchor = None
     for base in bases[: max(0, len(bases) - spare)]:
         if base.at_ms <= before_ms:
             anchor = base
@@ -50,9 +51,8 @@ def has_abandoned_without_head(own: Sequence[Series], history: History, anchor: 
 
 def _origin_at(history: History, anchor: Chunk | None) -> Origin:
     """Return the origin of the anchor's series, or an empty origin if it is unknown."""
-    return (
-        next((series.origin for series in history.series if anchor and series.name == anchor.series), None) or Origin()
-    )
+    origin = next((series.origin for series in history.series if anchor and series.name == anchor.series), None)
+    return origin or Origin()
 
 
 def expired_series(
@@ -61,7 +61,7 @@ def expired_series(
     """Return the series that end or were abandoned before the anchor, and the `known` ones without data.
 
     `known` names the series that the database contains or has abandoned. A series stays while an unexpired one needs
-    its pieces.
+    its chunks.
     """
     origin = _origin_at(history, anchor)
 
@@ -70,14 +70,14 @@ def expired_series(
         return ends_before_anchor or (series.name in known and not has_data(series))
 
     expired = {series.name for series in own if series is not history.tip and has_expired(series)}
-    needed = {piece.series for series in own if series.name not in expired for piece in _borrowed(series)}
+    needed = {chunk.series for series in own if series.name not in expired for chunk in _borrowed(series)}
     return [series for series in own if series.name in expired - needed]
 
 
 def _borrowed(series: Series) -> Sequence[Chunk]:
-    """Return the inherited pieces that a series still needs, because it has no base backup of its own."""
+    """Return the inherited chunks that a series still needs, because it has no base backup of its own."""
     head = series.head or Head()
-    # `follows` is the inherited base backup, and then the last piece of log of each series since. That base backup
+    # `follows` is the inherited base backup, and then the last chunk of log of each series since. That base backup
     # stays in `newest` until the series has its own.
     return head.follows if head.follows and head.follows[0] in head.newest else ()
 
@@ -88,10 +88,10 @@ def list_files_in_deletion_order(ended: Sequence[Series]) -> list[str]:
     All base backups go first. While a base backup exists, a later series may inherit it, and then needs all the log
     that was written since.
     """
-    pieces = sorted(
-        (piece for series in ended for piece in series.own_chunks), key=lambda piece: piece.kind != ChunkKind.BASE
+    chunks = sorted(
+        (chunk for series in ended for chunk in series.own_chunks), key=lambda chunk: chunk.kind != ChunkKind.BASE
     )
-    return [*(piece.name for piece in pieces), *(file for series in ended for file in series.files)]
+    return [*(chunk.name for chunk in chunks), *(file for series in ended for file in series.files)]
 
 
 def list_expired_chunks(own: Sequence[Series], history: History, anchor: Chunk | None) -> list[str]:
@@ -99,7 +99,7 @@ def list_expired_chunks(own: Sequence[Series], history: History, anchor: Chunk |
     if anchor is None:
         return []
     [series] = [other for other in history.series if other.name == anchor.series]
-    borrowed = [piece for other in own for piece in _borrowed(other) if piece in series.of(ChunkKind.BASE)]
+    borrowed = [chunk for other in own for chunk in _borrowed(other) if chunk in series.of(ChunkKind.BASE)]
     # A base backup that another series still borrows must stay, even if it is older than the anchor.
     oldest = min([anchor, *borrowed], key=lambda base: base.start)
     if oldest.series != series.name:
@@ -107,9 +107,9 @@ def list_expired_chunks(own: Sequence[Series], history: History, anchor: Chunk |
         # because each series numbers its keys from 1.
         return []
     first_needed_log = series.plan(oldest).log[0]
-    # A PART is a piece of the base backup with the same `start`, which is a log position. KEYS pieces hold the key
-    # files, and a log piece's `number` names the one that it needs.
-    old = [piece for piece in (*series.of(ChunkKind.BASE), *series.of(ChunkKind.PART)) if piece.start < oldest.start]
-    old += [piece for piece in series.of(ChunkKind.LOG) if piece.end <= first_needed_log.start]
-    old += [piece for piece in series.of(ChunkKind.KEYS) if piece.number < first_needed_log.number]
-    return [piece.name for piece in old if piece.series == series.name]
+    # A PART belongs to the base backup with the same `start`, which is a log position. KEYS chunks hold the key
+    # files, and a log chunk's `number` names the one that it needs.
+    old = [chunk for chunk in (*series.of(ChunkKind.BASE), *series.of(ChunkKind.PART)) if chunk.start < oldest.start]
+    old += [chunk for chunk in series.of(ChunkKind.LOG) if chunk.end <= first_needed_log.start]
+    old += [chunk for chunk in series.of(ChunkKind.KEYS) if chunk.number < first_needed_log.number]
+    return [chunk.name for chunk in old if chunk.series == series.name]

@@ -1,6 +1,6 @@
 """The settings and the status of the continuous backup, as files in the state folder.
 
-The continuous backup keeps uploading the embedded database to a target (a folder or a bucket), in files called pieces.
+The continuous backup keeps uploading the embedded database to a target (a folder or a bucket), in files called chunks.
 The files of this module are not part of any backup. So a restored server, which may be only a restore drill, writes to
 no target until an operator enables the backup again.
 """
@@ -33,6 +33,8 @@ _SIGNING_KEY: Final = "signing.key"
 _FAULT: Final = "fault"
 # Keeps `keep_days` and `interval_s` while the backup is off.
 _TIMES: Final = "times"
+_DEFAULT_KEEP_DAYS: Final = 7
+_DEFAULT_INTERVAL_S: Final = 10
 
 T = TypeVar("T")
 
@@ -50,7 +52,7 @@ class Settings:
     login: str = field(default="", repr=False)
     """The S3 keys of a bucket, as ACCESS_KEY:SECRET_KEY."""
     recovery_key: str = ""
-    """An age recipient. Empty: the pieces are not encrypted."""
+    """An age recipient. Empty: the chunks are not encrypted."""
     config_path: str = ""
     """The server's configuration file, to be backed up too. Empty: none was given."""
     mount_point: str = ""
@@ -78,7 +80,7 @@ def last_retention_and_interval(config: ServerConfig) -> tuple[int, int]:
     with contextlib.suppress(ValueError):
         keep_days, interval_s = map(int, (LocalFiles().read(folder_of(config) / _TIMES) or b"").split())
         return keep_days, interval_s
-    return 7, 10
+    return _DEFAULT_KEEP_DAYS, _DEFAULT_INTERVAL_S
 
 
 def is_on(config: ServerConfig) -> bool:
@@ -109,12 +111,12 @@ def extend_keep_days(config: ServerConfig, days: int) -> None:
 
 def server_name(config: ServerConfig) -> str:
     """Return the name of this server's folder in the target. The server writes and deletes only there."""
-    return _random_once(folder_of(config) / _SERVER, size_bytes=4)
+    return _read_or_create_random(folder_of(config) / _SERVER, size_bytes=4)
 
 
 def signing_key(config: ServerConfig) -> Ed25519PrivateKey:
-    """Return the key with which this server signs its pieces."""
-    secret = _random_once(folder_of(config) / _SIGNING_KEY, size_bytes=32)
+    """Return the key with which this server signs its chunks."""
+    secret = _read_or_create_random(folder_of(config) / _SIGNING_KEY, size_bytes=32)
     return Ed25519PrivateKey.from_private_bytes(bytes.fromhex(secret))
 
 
@@ -123,7 +125,7 @@ def signer(config: ServerConfig) -> str:
     return signing_key(config).public_key().public_bytes_raw().hex()
 
 
-def _random_once(path: Path, *, size_bytes: int) -> str:
+def _read_or_create_random(path: Path, *, size_bytes: int) -> str:
     """Return the random hex string in a file, and create the file at the first call."""
     if not path.exists():
         _write(path, secrets.token_hex(size_bytes))
@@ -132,7 +134,8 @@ def _random_once(path: Path, *, size_bytes: int) -> str:
 
 def read_status(config: ServerConfig) -> ArchiveStatus | None:
     """Return the status. None: the backup is off, and not because of a restore."""
-    settings, status = read(config), _read(folder_of(config) / _STATUS, ArchiveStatus)
+    settings = read(config)
+    status = _read(folder_of(config) / _STATUS, ArchiveStatus)
     if settings is None:
         return status if status is not None and status.is_off_since_restore else None
     # A status with another `enabled_ms` describes earlier settings.

@@ -81,7 +81,7 @@ async def _in_thread(work: Callable[[], T]) -> T:
 
 
 class _Folder:
-    """A folder that exists, on the file system that is mounted at `mount_point`, if one is given."""
+    """A `Target` in a folder that exists, on the file system that is mounted at `mount_point`, if one is given."""
 
     def __init__(self, root: Path, *, mount_point: str) -> None:
         self._root = root
@@ -140,7 +140,7 @@ class _Folder:
 
 
 class _Bucket(StoreClient):
-    """A client for a backup bucket, with long timeouts and with error messages that name `--login-file`."""
+    """A `Target` in an S3 bucket, with long timeouts and with error messages that name `--login-file`."""
 
     def timeout_s(self, sent_bytes: int) -> float:
         return _REQUEST_S + sent_bytes / _SLOWEST_BYTES_PER_S
@@ -221,6 +221,7 @@ def open_target(address: str, *, region: str = "", login: str = "", mount_point:
     """Return the target at a path or URL. `login` holds S3's keys. A folder fails while `mount_point` is unmounted."""
     if not is_bucket(address):
         return _Folder(Path(address), mount_point=mount_point)
+    # `name` and `authorization` only appear in error messages. The function below supplies the keys.
     store = Store(url=address, kind=StoreKind.S3, region=region, name="`db continuous`", authorization="--login-file")
     check_address(store)
     if not login:

@@ -1,7 +1,7 @@
 """Track the origin of a running server's series, and detect other writers in its target.
 
 Each run of a server writes its continuous backup as a new series to the target (a folder or a bucket). Its head names
-its newest files, which are called pieces. Its origin lists the earlier series that the database contains or that an
+its newest files, which are called chunks. Its origin lists the earlier series that the database contains or that an
 operator has abandoned. A rival is a series with data that is neither contained nor abandoned, so another server has
 written it: the backup has forked. See `catalog` and `lineage`.
 """
@@ -57,9 +57,8 @@ class TargetMonitor:
                 contains=db_lineage.contains,
                 abandons=db_lineage.abandons,
             )
-            await lineage.put_database_on_hold_if_behind(
-                self._dsn, db_lineage, self._note_rivals(self._series_at_start or ())
-            )
+            rivals = self._find_and_report_rivals(self._series_at_start or ())
+            await lineage.put_database_on_hold_if_behind(self._dsn, db_lineage, rivals)
             # Add this series to those that the database contains, with log position 0 for now.
             await backup_lineage.record_contained_positions(connection, {self._series: 0})
 
@@ -70,12 +69,11 @@ class TargetMonitor:
     def head_to_follow(self, *, enabled_ms: int) -> Head:
         """Return the head of the newest earlier series with a log, so that this series can continue that log.
 
-        The head is empty if there is no such series, or if its pieces need another signer or recovery key.
+        The head is empty if there is no such series, or if its chunks need another signer or recovery key.
         """
         series_with_log = {series.name: series for series in self._series_at_start or () if series.end}
-        last = next(
-            (series_with_log[name] for name in reversed(list(self.origin.contains)) if name in series_with_log), None
-        )
+        contained = [series_with_log[name] for name in self.origin.contains if name in series_with_log]
+        last = contained[-1] if contained else None
         if last is None or last.head is None or last.origin is None or last.server != self._server:
             return Head()
         if last.installation:  # empty in older formats
@@ -87,7 +85,7 @@ class TargetMonitor:
     async def look(self, target: Target, *, is_thorough: bool = False) -> list[Series]:
         """Report whether another server has written to the target. Return the series that were found."""
         all_series = await self._head_reader.read(target, is_thorough=is_thorough)
-        self._note_rivals(all_series)
+        self._find_and_report_rivals(all_series)
         return all_series
 
     async def has_taken_over(self) -> bool:
@@ -109,7 +107,7 @@ class TargetMonitor:
     def _own(self) -> Series:
         return Series(name=self._series, pieces=(), head=None, origin=self.origin)
 
-    def _note_rivals(self, all_series: Sequence[Series]) -> list[Series]:
+    def _find_and_report_rivals(self, all_series: Sequence[Series]) -> list[Series]:
         own = self._own()
         rivals = lineage.find_conflicting_series(own, all_series)
         conflict = lineage.describe_conflict(own, rivals)

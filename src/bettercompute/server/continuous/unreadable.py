@@ -81,7 +81,8 @@ class DamageDetectingTarget:
         Only files of the same kind count, if there are any: a bad network or a policy may let small files pass.
         """
         kind = _kind_of(file)
-        if (last := self._last_read.get(kind, file)) != file and await self._is_readable(last):
+        last_read = self._last_read.get(kind)
+        if last_read is not None and last_read != file and await self._is_readable(last_read):
             return True
         others: list[str] = []
         with contextlib.suppress(BetterComputeError, OSError):
@@ -89,7 +90,8 @@ class DamageDetectingTarget:
             others = sorted(set(listed) - {file}, reverse=True)
         others = [other for other in others if _kind_of(other) == kind] or others
         # Probe a sample that is spread evenly over the listing.
-        for other in others[:: math.ceil(len(others) / _PROBED_FILES_MAX) or 1]:
+        step = math.ceil(len(others) / _PROBED_FILES_MAX) or 1
+        for other in others[::step]:
             if await self._is_readable(other):
                 return True
         return False

@@ -2,7 +2,7 @@
 
 A series is the continuous backup that one run of a server writes to the target (a folder or a bucket). The log is
 PostgreSQL's write-ahead log, which waits in the local spool folder for its upload. The keys are the server's key files.
-Each uploaded file is a piece (`Chunk`), and the series' head names the newest ones. The origin lists the earlier series
+Each uploaded file is a chunk, and the series' head names the newest ones. The origin lists the earlier series
 that the database contains or has abandoned. See `catalog`.
 
 A mark is a log position with its time and keys; each upload goes up to a mark. A rival is another server's series in
@@ -50,7 +50,7 @@ SPOOL_BYTES_MAX: Final = 1 << 30
 # A listing finds missing files. Only reading them finds one that was damaged after its upload.
 _LIST_PAUSE_S_MAX: Final = 15 * 60
 _READ_PAUSE_S_MAX: Final = 4 * 3600
-# For the interval between checks, reading a part of a base backup counts as much as this many pieces of the log.
+# For the interval between checks, reading a part of a base backup counts as much as this many chunks of the log.
 _PART_WEIGHT: Final = 10
 # The server looks for other writers after this many uploads.
 _UPLOADS_PER_RIVAL_CHECK: Final = 3
@@ -92,8 +92,8 @@ class SeriesWriter:
         self._marks = WalMarkQueue(config, series=self._series, dsn=dsn, role_files=role_files)
         self._keys_number = 0
         self._base: Chunk | None = None
-        self._inherited_pieces: tuple[Chunk, ...] = ()
-        """The base backup of an earlier series, and then the last piece of the log of each series since."""
+        self._inherited_chunks: tuple[Chunk, ...] = ()
+        """The base backup of an earlier series, and then the last chunk of the log of each series since."""
         self._upload_lock = asyncio.Lock()
         self._failures: dict[object, str] = {}
         """The last error of each request that is being repeated. Log uploads may succeed while a base backup fails."""
@@ -121,16 +121,16 @@ class SeriesWriter:
         With `may_follow`, the series continues the previous series' log if it can, and inherits its base backup.
         """
         await self._retry_forever(lambda: self._target.names(catalog.HEADS))
-        signer, key_hint = settings.signer(self._config), self._settings.recovery_key[-_KEY_HINT_LENGTH:]
+        signer = settings.signer(self._config)
+        key_hint = self._settings.recovery_key[-_KEY_HINT_LENGTH:]
         await self._monitor.begin(self._reader, signer=signer, recovery_key=key_hint, now_ms=_now_ms())
         if self._status.saved_series and self._monitor.was_missing_at_start(self._status.saved_series):
             self.report(fault=f"the target has lost {self._status.saved_series}, or is not mounted", fault_ms=_now_ms())
         self.report(series=self._series)
         await self._retry_forever(lambda: self._head.write(self._target, Head()))
         await self._retry_forever(lambda: write_origin(self._target, self._series, self._monitor.origin))
-        # Called for its effect: it records the settings in the target, or reports that they are outdated.
         with contextlib.suppress(BetterComputeError, OSError):  # the checks report it
-            await self._has_latest_settings()
+            await self._record_or_check_settings()
         previous_head = self._monitor.head_to_follow(enabled_ms=self._settings.enabled_ms) if may_follow else Head()
         try:
             await self._write(previous_head)
@@ -151,7 +151,8 @@ class SeriesWriter:
         async with receiving as receiver, asyncio.TaskGroup() as group:
             if receiver.is_resumed:
                 base, tail = previous_head.newest
-                self._inherited_pieces = (base, tail) if base.series == tail.series else (*previous_head.follows, tail)
+                # A previous series without a base backup of its own passes on all that it has inherited.
+                self._inherited_chunks = (base, tail) if base.series == tail.series else (*previous_head.follows, tail)
                 self._base, self._position, self._marked_ms = base, tail.end, tail.at_ms
             else:
                 self._position = await receiver.mark(self._series)
@@ -168,8 +169,8 @@ class SeriesWriter:
             for task in (*tasks, taken_over, stopped):
                 task.cancel()
 
-    async def _has_latest_settings(self) -> bool:
-        """Return whether the settings match the target's record, and report it if they do not.
+    async def _record_or_check_settings(self) -> bool:
+        """Return whether the settings match the target's record, and report it if not. Write a missing record.
 
         An old disk image brings back old settings. The backup continues anyway, because a clone of this server may be
         what changed the record.
@@ -219,19 +220,19 @@ class SeriesWriter:
         async with self._upload_lock:
             base = self._base
             await self._mark(receiver)
-            *_, last_piece = [await self._save_log(receiver, mark) for mark in self._marks.take()]
+            *_, last_chunk = [await self._save_log(receiver, mark) for mark in self._marks.take()]
             if base is not None:
                 head = Head(
-                    newest=(base, last_piece),
-                    follows=self._inherited_pieces,
-                    fingerprint=await receiver.fingerprint(last_piece.end),
+                    newest=(base, last_chunk),
+                    follows=self._inherited_chunks,
+                    fingerprint=await receiver.fingerprint(last_chunk.end),
                 )
                 await self._retry_forever(lambda: self._head.write(self._target, head))
                 problem = next(iter(self._failures.values()), "")
-                self.report(saved_ms=last_piece.at_ms, saved_series=self._series, problem=problem)
+                self.report(saved_ms=last_chunk.at_ms, saved_series=self._series, problem=problem)
 
     async def _save_log(self, receiver: Receiver, mark: WalMark) -> Chunk:
-        """Return the last piece up to the mark. There is one, because the mark is itself in the log."""
+        """Return the last chunk up to the mark. There is one, because the mark is itself in the log."""
         if mark.keys is not None:
             self._keys_number += 1
             await self._put(ChunkKind.KEYS, mark.keys, number=self._keys_number, at_ms=mark.at_ms)
@@ -240,15 +241,15 @@ class SeriesWriter:
             data = receiver.read(self._position, mark.end)
             start, stop = self._position, self._position + len(data)
             at_ms = mark.at_ms if stop == mark.end else self._marked_ms
-            # This piece ends at a segment boundary. A copy of this server would write a piece with the same end, and
+            # This chunk ends at a segment boundary. A copy of this server would write a chunk with the same end, and
             # a restore could mix up the two. So first check that no other process has written this series' head.
             if stop != mark.end:
                 await self._retry_forever(lambda: self._head.check(self._target))
-            piece = await self._put(ChunkKind.LOG, data, start=start, end=stop, number=self._keys_number, at_ms=at_ms)
+            chunk = await self._put(ChunkKind.LOG, data, start=start, end=stop, number=self._keys_number, at_ms=at_ms)
             self._position, self._marked_ms = stop, at_ms
             receiver.discard(before=stop)
             if stop == mark.end:
-                return piece
+                return chunk
 
     async def _keep_restorable(self, receiver: Receiver) -> None:
         """Make a base backup each day, and whenever the newest one or its log has a fault.
@@ -259,19 +260,21 @@ class SeriesWriter:
         awaits_full_check = False  # a listing alone cannot show that reading and deleting work again
         while True:
             await self._save_base(receiver)
-            base_due_s, is_intact, weighted_pieces = time.monotonic() + BASE_EVERY_S, True, 0
+            base_due_s = time.monotonic() + BASE_EVERY_S
+            is_intact, weighted_chunks = True, 0
             last_read_s = time.monotonic()
             while is_intact and time.monotonic() < base_due_s:
-                # A check costs requests and traffic for each piece, so a larger backup is checked less often.
-                pause_s = min(_READ_PAUSE_S_MAX, self._settings.interval_s * (3 + weighted_pieces / 10))
-                await self._await_check(min(time.monotonic() + _LIST_PAUSE_S_MAX, last_read_s + pause_s, base_due_s))
-                reads_contents = self._status.is_broken or time.monotonic() >= last_read_s + pause_s
+                # A check costs requests and traffic for each chunk, so a larger backup is checked less often.
+                pause_s = min(_READ_PAUSE_S_MAX, self._settings.interval_s * (3 + weighted_chunks / 10))
+                read_due_s = last_read_s + pause_s
+                await self._await_check(min(time.monotonic() + _LIST_PAUSE_S_MAX, read_due_s, base_due_s))
+                reads_contents = self._status.is_broken or time.monotonic() >= read_due_s
                 try:
-                    is_intact, weighted_pieces = await self._check_and_prune(reads_contents=reads_contents)
+                    is_intact, weighted_chunks = await self._check_and_prune(reads_contents=reads_contents)
                 except (BetterComputeError, OSError) as error:
                     self.report(upkeep_problem=str(error))
                     # During an outage, check again soon so that the warning clears with it. Otherwise back off.
-                    weighted_pieces = 0 if self._status.problem else 2 * weighted_pieces + 1
+                    weighted_chunks = 0 if self._status.problem else 2 * weighted_chunks + 1
                     if reads_contents:
                         awaits_full_check = True
                 else:
@@ -301,12 +304,15 @@ class SeriesWriter:
             await asyncio.sleep(pause_s)
             pause_s = min(4 * pause_s, _READ_PAUSE_S_MAX)
         self._base = base
-        self._marks.include_keys_in_next_mark()  # in case the damaged piece was the one with the keys
+        self._marks.include_keys_in_next_mark()  # in case the damaged chunk was the one with the keys
         await self._upload_log(receiver)
         self.report(is_broken=False, base_bytes=0, base_problem="")
 
     async def _upload_base(self, receiver: Receiver) -> Chunk | None:
-        start, parts, size_bytes = await receiver.mark(self._series), list[Chunk](), 0
+        """Upload a base backup, and return the chunk that marks it as complete. None: it has failed."""
+        start = await receiver.mark(self._series)
+        parts: list[Chunk] = []
+        size_bytes = 0
         try:
             async with contextlib.aclosing(embedded_log.base_backup(self._dsn)) as contents:
                 async for data in contents:
@@ -326,7 +332,7 @@ class SeriesWriter:
     async def _check_and_prune(self, *, reads_contents: bool) -> tuple[bool, int]:
         """Check the files that a restore needs: list them, or with `reads_contents` also read them and prune.
 
-        Return whether the backup is intact, and its size as a weighted count of pieces (see `_PART_WEIGHT`).
+        Return whether the backup is intact, and its size as a weighted count of chunks (see `_PART_WEIGHT`).
         """
         base = self._base
         own = await read_catalog(self._reader, server=self._server)
@@ -337,24 +343,25 @@ class SeriesWriter:
             plan = series.plan(base)
             faults = [gap.sentence for gap in plan.gaps()]
             async with contextlib.aclosing(fetch(self._reader, plan.pieces if reads_contents else ())) as fetched:
-                async for fetched_piece, _, state in fetched:
-                    if state:  # missing or damaged; stop, as each further bad piece could take a minute
-                        faults.append(f"{fetched_piece.name} is {state}")
+                async for fetched_chunk, _, state in fetched:
+                    if state:  # missing or damaged; stop, as each further bad chunk could take a minute
+                        faults.append(f"{fetched_chunk.name} is {state}")
                         break
         if faults or series is None:
             _log.error("the continuous backup is damaged: making a new base backup", faults=faults[:10])
             self.report(fault=faults[0], fault_ms=_now_ms(), is_broken=True)
             return False, 0
-        if series.origin != (origin := self._monitor.origin):
+        origin = self._monitor.origin
+        if series.origin != origin:  # the origin's file is missing or damaged
             await write_origin(self._target, self._series, origin)
         history = History.of(replace(series, origin=origin), own)
-        self.report(is_broken=False, latest_file_ms=max(piece.at_ms for piece in history.log))
+        self.report(is_broken=False, latest_file_ms=max(chunk.at_ms for chunk in history.log))
         await self._monitor.look(self._reader, is_thorough=True)
         # Do not prune during a fork, because this database may be the wrong one. Nor while keys are lost, because only
         # the older files have them.
         has_pruned = False
         if reads_contents:
-            has_latest_settings = await self._has_latest_settings()
+            has_latest_settings = await self._record_or_check_settings()
             if has_latest_settings and not (self._monitor.has_rivals or self._marks.lost):
                 has_pruned = await self._prune(history, own)
         if not has_pruned:  # otherwise `history` lists files that were just deleted
@@ -382,10 +389,10 @@ class SeriesWriter:
         for series in ended:
             async with lineage.connected(self._dsn) as connection:
                 await backup_lineage.forget(connection, series.name)
-        pieces = retention.list_expired_chunks(own, history, oldest_needed_base)
-        for name in pieces:
+        expired_files = retention.list_expired_chunks(own, history, oldest_needed_base)
+        for name in expired_files:
             await self._target.delete(name)
-        return bool(ended or pieces)
+        return bool(ended or expired_files)
 
     async def _guard_disk(self) -> None:
         """End the series if too much log waits in the spool folder."""
@@ -400,7 +407,7 @@ class SeriesWriter:
     async def _put(
         self, kind: ChunkKind, data: bytes, *, start: int = 0, end: int = 0, number: int, at_ms: int
     ) -> Chunk:
-        piece = Chunk(
+        chunk = Chunk(
             series=self._series,
             kind=kind,
             start=start,
@@ -410,10 +417,10 @@ class SeriesWriter:
             digest="",
             is_encrypted=bool(self._settings.recovery_key),
         )
-        stored = packing.pack(piece, data, key=self._signing_key, recovery_key=self._settings.recovery_key)
-        piece = replace(piece, digest=catalog.digest_of(stored))
-        await self._retry_forever(lambda: self._upload(piece.name, stored))
-        return piece
+        stored = packing.pack(chunk, data, key=self._signing_key, recovery_key=self._settings.recovery_key)
+        chunk = replace(chunk, digest=catalog.digest_of(stored))
+        await self._retry_forever(lambda: self._upload(chunk.name, stored))
+        return chunk
 
     async def _upload(self, name: str, stored: bytes) -> None:
         await self._target.write(name, stored)
