@@ -135,13 +135,14 @@ async def create(
         )
         return token_shape(token)
 
+    # With an idempotency key (`once`), a repeated request gets the same token and the same secret.
     shape, secret = await create_with_secret(context, once, TokenShape, work, size_bytes=SECRET_BYTES)
     if request.attestor in _WITHOUT_SECRET:
         secret = NO_SECRET
-    text = await join_tokens.join_string(
+    join_string = await join_tokens.join_string(
         context.database, context.join_endpoint, secret=secret, attestor=request.attestor
     )
-    return NewTokenShape(**dict(shape), token=text, gateway_urls=list(parse_token(text).gateway_urls))
+    return NewTokenShape(**dict(shape), token=join_string, gateway_urls=list(parse_token(join_string).gateway_urls))
 
 
 @router.get("")

@@ -166,8 +166,7 @@ async def list_holders(
     bundle = await stored_trust.current(context.database)
     version = 0 if bundle is None else bundle.version
     current_set = await stored_approvers.current(context.database)
-    epoch = 0 if current_set is None else current_set.approvers.epoch
-    sha256 = b"" if current_set is None else current_set.approvers.sha256
+    current_set_id = (0, b"") if current_set is None else (current_set.approvers.epoch, current_set.approvers.sha256)
     page = await stored_trust.nodes(
         context.database, after=after or "", page_size=limit, version=version, behind_only=behind
     )
@@ -179,7 +178,7 @@ async def list_holders(
             behind=node.trust_version < version,
             approver_set_epoch=node.approver_set_epoch,
             approver_set_sha256=None if node.approver_set_sha256 is None else node.approver_set_sha256.hex(),
-            quorum_behind=(node.approver_set_epoch or 0, node.approver_set_sha256 or b"") != (epoch, sha256),
+            quorum_behind=(node.approver_set_epoch or 0, node.approver_set_sha256 or b"") != current_set_id,
         )
         for node in page
     ]

@@ -56,6 +56,7 @@ async def _caller_with_login(
 async def _lister_with_login(
     caller: callers.FilteredOperator,
 ) -> Principal:
+    """Check the login for a listing, which filters by the caller's labels itself, as its path names no node."""
     return await _caller_with_login(caller)
 
 
@@ -122,8 +123,7 @@ async def open_instance_tunnel(
     websocket: WebSocket, caller: callers.ScopedOperatorOrCustomer, instance: VisibleInstance, context: Context
 ) -> None:
     """Open a tunnel into an instance. Refusals are as for a node, but those that concern the host come as `closed`."""
-    # Refuse a caller who may not open a tunnel into this instance. `instance.entry` is the instance's spec.
-    check_entry(instance.entry, caller)
+    check_entry(instance.entry, caller)  # refuses a caller who may not enter an instance with this spec
     await _serve(
         websocket, _service(context), node_id=instance.node_id, instance_id=instance.instance_id, caller=caller
     )
@@ -138,7 +138,7 @@ async def _serve(
     client = _Client(websocket)
     try:
         try:
-            request = await client.request(instance_id)
+            request = await client.read_request(instance_id)
         except Refused as error:
             closed = messages.TunnelClosed(exit_code=FAILED_EXIT_CODE, reason=str(error.reason), message=error.message)
             await client.send(messages.TunnelFrame(closed=closed).SerializeToString())
@@ -208,12 +208,12 @@ async def end_tunnel(tunnel_id: TunnelId, context: Context, caller: CallerWithLo
 
 
 class _Client:
-    """Adapts the WebSocket to the client interface of `services.tunnels`."""
+    """Adapts the WebSocket to the protocol `services.tunnels.TunnelClient`."""
 
     def __init__(self, websocket: WebSocket) -> None:
         self._websocket = websocket
 
-    async def request(self, instance_id: str) -> TunnelRequest:
+    async def read_request(self, instance_id: str) -> TunnelRequest:
         """Return the request, which is the first message. With `instance_id`, it leads into that instance."""
         try:
             async with asyncio.timeout(REQUEST_S):
@@ -250,7 +250,7 @@ class _Client:
             raise _client_gone() from error
 
     async def lost(self) -> None:
-        """Wait until the server has lost the connection."""
+        """Wait until the server has lost the connection, which `server/websocket.py` signals."""
         await self._websocket.state.connection_lost.wait()
 
     async def _next(self) -> dict[str, Any]:

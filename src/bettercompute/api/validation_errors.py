@@ -76,9 +76,11 @@ def sentences(errors: Sequence[Mapping[str, Any]], *, fields: Sequence[str] = ()
 
 
 def _field(location: Sequence[str | int]) -> str:
+    """Return the name of an error's location: `("body", "nics", 0, "mac")` becomes `nics[0].mac`."""
     source, *parts = location
     if not parts:
         return f"the {source}"
+    # A key comes from the caller, so it is cut and escaped. `[1:-1]` drops the quotes that `ascii` adds.
     name = "".join(f"[{part}]" if isinstance(part, int) else f".{ascii(part[:40])[1:-1]}" for part in parts)
     return f"header {name[1:]}" if source == "header" else name.removeprefix(".")
 
@@ -121,11 +123,11 @@ def _sentence(error: Mapping[str, Any], fields: Sequence[str], body: Any) -> str
         if kind in _REQUIREMENTS_WITH_LIMITS
         else _REQUIREMENTS.get(kind, str(error["msg"]).removeprefix("Input ")[:200])
     )
-    # The requirement that begins with "has" is for invalid Unicode. It describes the value, which is not shown.
-    if is_hidden or requirement.startswith("has "):
+    is_invalid_unicode = requirement.startswith("has ")  # see "string_unicode" in `_REQUIREMENTS`
+    if is_hidden or is_invalid_unicode:
         return f"{field} {requirement}"
     if field.endswith("_ms") and kind in {"greater_than_equal", "less_than_equal"}:
-        # Show both numbers with a readable duration. `partition` keeps the words before the limit: "must be at least ".
         limit = limits.get("ge", limits.get("le"))
-        return f"{field} is {_with_duration(value)}: it {requirement.partition(str(limit))[0]}{_with_duration(limit)}"
+        words_before_limit = requirement.partition(str(limit))[0]  # such as "must be at least "
+        return f"{field} is {_with_duration(value)}: it {words_before_limit}{_with_duration(limit)}"
     return f"{field} is {shown(value)}: it {requirement}"

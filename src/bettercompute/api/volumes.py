@@ -56,8 +56,8 @@ async def list_volumes(
     limit: Limit = PAGE_ROWS,
 ) -> Page[PoolVolumeShape]:
     """List the volumes that outlive instances, by id."""
-    # `narrowed` returns None if the caller may not see the customer `owner`.
-    scope, page = narrowed(caller, owner), []
+    scope = narrowed(caller, owner)  # None: the caller may not see this customer's volumes
+    page = []
     if scope is not None:
         page = await stored.page(context.database, owner=scope.owner, after=after or "", page_size=limit)
     cursor = next_cursor(page, limit, lambda last: last.volume_id)
@@ -71,7 +71,8 @@ async def create_volume(
     """Create a volume. It costs money from now on, also while no instance has it."""
     if request.name:
         check_name(request.name, what="a volume")
-    requester, owner = asker_of(context, caller, over_quota=request.over_quota), owner_for(caller, request.owner)
+    requester = asker_of(context, caller, over_quota=request.over_quota)
+    owner = owner_for(caller, request.owner)
 
     async def work(transaction: Transaction) -> Volume:
         instance = None
@@ -82,8 +83,7 @@ async def create_volume(
             transaction,
             request.name,
             size_bytes=request.size_bytes,
-            # Without an explicit owner, the volume belongs to the owner of its instance. `entry` is the instance's
-            # spec.
+            # Without an explicit owner, the volume belongs to the owner of its instance.
             owner=instance.entry.owner if instance is not None and request.owner is None else owner,
             pool=request.pool,
             instance=instance,
@@ -199,14 +199,14 @@ async def list_deleted_disks(
 ) -> Page[DeletedDiskShape]:
     """List the deleted volumes and root disks that storage pools keep for a day."""
     page = await stored.deleted(context.database, owner=owner, after=after or "", page_size=limit)
-    found = await instances.get_many(context.database, sorted({disk.instance_id for disk in page}))
-    names = {instance.instance_id: instance.entry.name for instance in found}
+    former_instances = await instances.get_many(context.database, sorted({disk.instance_id for disk in page}))
+    instance_names = {instance.instance_id: instance.entry.name for instance in former_instances}
     items = [
         DeletedDiskShape(
             disk_id=disk.disk_id,
             pool=disk.pool,
             owner=disk.owner,
-            instance_name=names.get(disk.instance_id),
+            instance_name=instance_names.get(disk.instance_id),
             volume=disk.volume or None,
             size_bytes=disk.size_bytes,
             deleted_at=rfc3339(disk.deleted_at_ms),
@@ -239,7 +239,8 @@ async def scan_pool(
 
     async def work(transaction: Transaction) -> PoolScanShape:
         problem = await scan.take_step(context, transaction, name, asked_by=caller.name)
-        return PoolScanShape(pool=name, scanned=problem is None, message=problem or "")
+        is_finished = problem is None  # an empty text means that the scan goes on without a problem
+        return PoolScanShape(pool=name, scanned=is_finished, message=problem or "")
 
     return await once(PoolScanShape, work)
 

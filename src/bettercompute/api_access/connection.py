@@ -78,7 +78,7 @@ class ApiEndpoint:
     def connect(self, timeout_s: float) -> socket.socket:
         """Return a connected socket, wrapped in TLS for an https address. Raises `OSError` and `Refused`."""
         if (quick := self._quick_context) is not None:
-            with suppress(ssl.SSLCertVerificationError):
+            with suppress(ssl.SSLCertVerificationError):  # the CA may be only in the bundle: try the full context
                 return self._connect(timeout_s, quick)
             self._quick_context = None
         try:
@@ -91,7 +91,7 @@ class ApiEndpoint:
             raise refuse(Reason.INVALID_CONFIG, f"{problem}: {fix}") from None
 
     def _connect(self, timeout_s: float, context: ssl.SSLContext | None) -> socket.socket:
-        sock = self._open(timeout_s)
+        sock = self._open_tcp(timeout_s)
         try:
             sock.settimeout(timeout_s)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -135,15 +135,15 @@ class ApiEndpoint:
         except DialFailed as failure:
             raise refuse(Reason.INVALID_CONFIG, failure.message) from None
 
-    def _open(self, timeout_s: float) -> socket.socket:
+    def _open_tcp(self, timeout_s: float) -> socket.socket:
         if self.proxy is None:
+            # A blocking attempt comes first, because it needs no import of asyncio.
             try:
                 return socket.create_connection((self.host, self.port), timeout=NEXT_ADDRESS_S)
             except (socket.gaierror, UnicodeError) as error:
                 raise ConnectionError(f"{self.host} has no address: {error}") from None
             except OSError:
-                # This first attempt avoids importing asyncio. It has a short timeout and reports only the last
-                # address's error, so retry below with the full timeout.
+                # The timeout was short, and only the last address's error is known: retry below with the full timeout.
                 pass
         import asyncio
 
@@ -181,22 +181,21 @@ def _run_blocking(connect: Coroutine[Any, Any, socket.socket]) -> socket.socket:
 
 def explain_failure(error: Exception, *, address: str) -> BetterComputeError:
     """Return the error for a failed request: Refused if the user must change something, else Unavailable."""
-    # `why` describes a TLS problem that the user must fix. It is None for any other error.
-    why = https.explain(error, cure=CURE)
-    certificate = _served_certificate(error, address=address)
+    tls_problem = https.explain(error, cure=CURE)
+    certificate = _probe_certificate(error, address=address)
     # A gateway is the server that nodes connect to, and users mistake its port for the API's.
     # Check the port too, because the API itself may be configured with the gateway's certificate.
     if certificate and _is_gateway_certificate(certificate) and urlsplit(address).port != API_PORT:
         host = authority_of(urlsplit(address).hostname or "", API_PORT)
-        proxy_hint = f". If an API proxy uses this certificate: {CURE}" if why and CURE in why else ""
+        proxy_hint = f". If an API proxy uses this certificate: {CURE}" if tls_problem and CURE in tls_problem else ""
         return refuse(
             Reason.INVALID_CONFIG,
             f"{address} is a gateway's port, for nodes: use the API's port, such as http://{host}{proxy_hint}",
         )
     if certificate and address.startswith("http://") and urlsplit(address).port:
         return refuse(Reason.INVALID_CONFIG, f"the API at {address} speaks TLS: begin its address with https://")
-    if why is not None:
-        return refuse(Reason.INVALID_CONFIG, f"the API at {address}: {why}")
+    if tls_problem is not None:
+        return refuse(Reason.INVALID_CONFIG, f"the API at {address}: {tls_problem}")
     cause = str(error) or type(error).__name__
     # Match the text: errno is lost when the errors for a host's addresses are merged into one message.
     if os.strerror(errno.ECONNREFUSED) in cause and "the proxy " not in cause:
@@ -210,8 +209,11 @@ def _is_gateway_certificate(certificate_der: bytes) -> bool:
     return SERVING_COMMON_NAME.encode() in certificate_der
 
 
-def _served_certificate(error: Exception, *, address: str) -> bytes | None:
-    """Return the certificate of a server that dropped the connection. None: it does not speak TLS."""
+def _probe_certificate(error: Exception, *, address: str) -> bytes | None:
+    """Connect again to a server that dropped the connection, and return its certificate.
+
+    None: it does not speak TLS, or is not probed because the error is of another kind or a proxy is configured.
+    """
     import http.client
 
     broken = isinstance(error.__cause__, ssl.SSLError | ConnectionResetError | http.client.HTTPException)

@@ -80,7 +80,8 @@ class HttpClient:
     def close(self) -> None:
         """Close the connection."""
         while (idle := self._take_idle()) is not None:
-            idle[0].close()
+            connection, _ = idle
+            connection.close()
 
     def request(self, method: str, path: str, **options: Any) -> HttpResponse:
         """Send a request and read the whole response. Options and exceptions are the same as for `stream`."""
@@ -107,9 +108,8 @@ class HttpClient:
         deadline_s = time.monotonic() + self._timeout_s
         while True:
             with self._exchange(method, path, params=params, json=json, file=file, headers=headers) as response:
-                retry_after = (
-                    response.headers.get("retry-after", "") if response.status == 429 and waits_for_limit else ""
-                )
+                may_retry = response.status == 429 and waits_for_limit
+                retry_after = response.headers.get("retry-after", "") if may_retry else ""
                 pause_s = max(1, int(retry_after[:9])) if retry_after.isdecimal() else None
                 if pause_s is None or time.monotonic() + pause_s > deadline_s:
                     yield response
@@ -139,8 +139,9 @@ class HttpClient:
             request_headers["content-type"] = "application/json"
         elif file is not None:
             # Send in blocks, so that the timeout applies per block and uploads over slow links succeed.
-            body, request_headers["content-length"] = io.BytesIO(file), str(len(file))
-        connection = self._open()
+            body = io.BytesIO(file)
+            request_headers["content-length"] = str(len(file))
+        connection = self._idle_or_new_connection()
         reusable = False
         try:
             connection.request(method, target, body=body, headers=request_headers)
@@ -167,7 +168,7 @@ class HttpClient:
         except IndexError:
             return None
 
-    def _open(self) -> RoutedConnection:
+    def _idle_or_new_connection(self) -> RoutedConnection:
         from bettercompute.api_access.routed_connection import RoutedConnection
 
         if (idle := self._take_idle()) is not None:

@@ -13,7 +13,7 @@ from bettercompute.text import files
 
 __all__ = ["find"]
 
-_LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - compared, not bound
+_LOOPBACK_FOR_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - compared, not bound
 _SOCKET_TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 _LISTENING = "0A"  # the state TCP_LISTEN in those tables
 
@@ -29,12 +29,12 @@ def find(config: Path) -> tuple[str, str, Path | None] | None:
     with suppress(OSError, ValueError, TypeError, AttributeError, RuntimeError):
         values = files.parse_toml(files.read(config))
         state = Path(values.get("state_dir", "/var/lib/better-compute")).expanduser()
-        token, owner = _read_token(state / "operator-token")
+        token, token_uid = _read_token(state / "operator-token")
         api = values.get("api", {})
         host, port = api.get("host", "127.0.0.1"), int(api.get("port", API_PORT))
-        host = _LOOPBACK.get(host, host)
+        host = _LOOPBACK_FOR_WILDCARD.get(host, host)
         if not api.get("certificate"):
-            _check_listener(port, owners={0, owner, state.stat().st_uid})
+            _check_listener(port, trusted_uids={0, token_uid, state.stat().st_uid})
             return f"http://{authority_of(host, port)}", token, None
         # Pin the certificate instead of connecting to one of its names, which may be wildcards or another machine's.
         certificate = PinnedCertificate(api["certificate"]).expanduser()
@@ -51,18 +51,18 @@ def _read_token(path: Path) -> tuple[str, int]:
         return files.decode(file.read(files.TEXT_BYTES_MAX)).strip(), os.fstat(file.fileno()).st_uid
 
 
-def _check_listener(port: int, *, owners: set[int]) -> None:
+def _check_listener(port: int, *, trusted_uids: set[int]) -> None:
     """Refuse a port that another user took while the server was down: without TLS, that user gets the token."""
-    users = set()
+    uids = set()
     for table in _SOCKET_TABLES:
         with suppress(OSError), table.open(encoding="ascii") as lines:
             rows = (line.split() for line in lines)
             # Column 1 is the local address as `IP:PORT` in hex, column 3 the state, and column 7 the uid.
-            users |= {int(row[7]) for row in rows if row[3] == _LISTENING and row[1].endswith(f":{port:04X}")}
-    if users and not users & owners:
+            uids |= {int(row[7]) for row in rows if row[3] == _LISTENING and row[1].endswith(f":{port:04X}")}
+    if uids and not uids & trusted_uids:
         raise refuse(
             Reason.INVALID_CONFIG,
-            f"the user with the id {min(users)} listens on the API's port {port}, not the server, so no token is sent: "
+            f"the user with the id {min(uids)} listens on the API's port {port}, not the server, so no token is sent: "
             "end that program, and start the server",
         )
 

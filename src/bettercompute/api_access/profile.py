@@ -73,10 +73,10 @@ def find(variables: Mapping[str, str], *, api: str | None) -> Access:
         )
     if token.startswith(tokens.JOIN_TOKEN):
         raise _refuse(f"BETTER_COMPUTE_TOKEN, or token in the profile file: {tokens.NOT_FOR_THE_API}")
-    # The path is relative to the profile's folder, not to the working directory.
+    # `ca_file` is relative to the profile's folder, not to the working directory.
     try:
         ca_file = path.parent / Path(values["ca_file"]).expanduser() if values.get("ca_file") else None
-    except RuntimeError:
+    except RuntimeError:  # `~name` could not be expanded
         raise _refuse(f"profile file {path}: ca_file = {values['ca_file']!r}: there is no such user") from None
     if ca_file is None and address.startswith("https:"):
         # If the address is the local server's, trust that server's certificate. `_local_server` refuses only a server
@@ -119,9 +119,7 @@ def save(variables: Mapping[str, str], changes: Mapping[str, str]) -> None:
     old = _read(path)[0]
     changes = {key: value for key, value in changes.items() if old.get(key, "") != value}
     lines = files.read(path).splitlines() if path.exists() else []
-    unchanged_lines = [
-        line for line in lines if re.split(r"\s*=", line)[0].strip(_SPACES_AND_QUOTES).casefold() not in changes
-    ]
+    unchanged_lines = [line for line in lines if _key_of(line) not in changes]
     added = [f"{key} = {files.toml_string(value)}" for key, value in changes.items() if value]
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     temporary_path = path.with_name(f".{path.name}.{os.getpid()}")
@@ -132,15 +130,18 @@ def save(variables: Mapping[str, str], changes: Mapping[str, str]) -> None:
     temporary_path.replace(path)
 
 
+def _key_of(line: str) -> str:
+    return re.split(r"\s*=", line)[0].strip(_SPACES_AND_QUOTES).casefold()
+
+
 def _read(path: Path) -> tuple[dict[str, str], str]:
     """Return the file's values, and any problem with its name or its keys."""
     try:
         table = files.parse_toml(files.read(path))
     except FileNotFoundError:
-        # A missing file is a problem only if it seems misnamed, as `profile.toml.txt` is. `files.missing` then adds a
-        # hint to `files.MISSING`.
-        clause = files.missing(path)
-        return {}, "" if clause == files.MISSING else clause
+        explanation = files.missing(path)
+        seems_misnamed = explanation != files.MISSING  # it has a hint at a file such as `profile.toml.txt`
+        return {}, explanation if seems_misnamed else ""
     except OSError as error:
         raise _refuse(f"profile file {path}: it cannot be read: {error.strerror}") from None
     except ValueError as error:

@@ -33,7 +33,7 @@ _HTTP_STATUS = {
 
 
 def client_for(address: str, *, token: str, ca_file: Path | None, timeout_s: float) -> HttpClient:
-    """Raises `Refused` for an invalid http(s) URL, a token unfit for a header, or an unusable CA file or proxy."""
+    """Return a client for the API. Raises `Refused` for an unusable URL, token, CA file or proxy."""
     if not (token.isascii() and token.isprintable()):
         raise _refuse("BETTER_COMPUTE_TOKEN contains invalid characters: copy it again")
     # This user agent tells the server that the client understands an instance's `confirmed` field.
@@ -57,7 +57,8 @@ def path_of(*parts: str) -> str:
         # Servers and proxies route by the decoded path, so escaping a slash is not enough. Only a customer's name may
         # contain a slash, because the routes under `/v1/customers/` read the rest of the path as the name.
         has_stray_slash = "/" in part and parts[:position] != ("customers",)
-        if not part or has_stray_slash or {".", ".."} & set(part.split("/")) or not part.isprintable():
+        has_dot_segment = bool({".", ".."} & set(part.split("/")))
+        if not part or has_stray_slash or has_dot_segment or not part.isprintable():
             raise _refuse(f"{part!a} is not an id or a name: give one that has no slash, and more than dots")
     return "/v1/" + "/".join(quote(part, safe="") for part in parts)
 

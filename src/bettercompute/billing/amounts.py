@@ -23,8 +23,7 @@ def parse_amount(text: str) -> int:
         raise ValueError("it is negative: write 0 or more; `ledger credit` gives money back")
     if (comma := _WITH_COMMA.fullmatch(plain)) is not None:
         whole, rest = comma.groups()
-        # A comma separates thousands in one country, and decimals in the next.
-        # So suggest both readings if the comma could separate thousands, as in `1,500`.
+        # `1,500` means 1500 in one country and 1.5 in the next, so suggest both readings.
         thousands = f"{whole}{rest} or " if len(rest) == 3 and int(whole) else ""
         raise ValueError(f"it is ambiguous with its comma: write {thousands}{whole}.{rest}")
     if (number := _NUMBER.fullmatch(plain)) is None:
@@ -41,5 +40,5 @@ def parse_amount(text: str) -> int:
 def format_amount(millionths: int) -> str:
     """Return millionths exactly, with at least two decimals: `5.00`, `0.008`, `-2.50`."""
     whole, rest = divmod(abs(millionths), MILLION)
-    # Write all six decimals, strip the trailing zeros, and pad back to two.
-    return f"{'-' if millionths < 0 else ''}{whole}.{f'{rest:06}'.rstrip('0'):0<2}"
+    decimals = f"{rest:06}".rstrip("0").ljust(2, "0")
+    return f"{'-' if millionths < 0 else ''}{whole}.{decimals}"

@@ -53,7 +53,8 @@ def check_booking_times(limits: BookingLimits, *, starts_at_ms: int, ends_at_ms:
 
     The length of a running booking counts from now, because its past time is already billed.
     """
-    limits, from_ms = effective_limits(limits), max(starts_at_ms, now_ms)
+    limits = effective_limits(limits)
+    from_ms = max(starts_at_ms, now_ms)
     if (ahead_ms := limits["ahead_ms"]) is not None and from_ms > now_ms + ahead_ms:
         if ahead_ms:
             problem = f"your bookings may start at most {format_duration(ahead_ms)} ahead"

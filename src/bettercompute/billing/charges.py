@@ -189,7 +189,8 @@ def of_booking(
     A booking keeps the price that it was made at. One that was made without a price follows the price list.
     """
     assert booked.until_ms is not None
-    agreed, month = tariff.rate(booked.meter, at_ms=made_at_ms), day_at(made_at_ms).replace(day=1)
+    agreed = tariff.rate(booked.meter, at_ms=made_at_ms)
+    month = day_at(made_at_ms).replace(day=1)
     for first_ms, last_ms in list_confirmed_periods(booked.since_ms, booked.until_ms, doubts, day=day):
         spans = tariff.spans(booked.meter, first_ms, last_ms) if agreed == UNPRICED else [(first_ms, last_ms, agreed)]
         for from_ms, until_ms, rate in spans:
@@ -220,12 +221,13 @@ def of_traffic(
     if not list_confirmed_periods(from_ms, from_ms + DAY_MS, doubts, day=day):
         return
     plan = tariff.plan_of(instance.meter)
-    allowed_bytes = 0 if plan is None else plan.traffic_bytes
+    allowed_bytes = 0 if plan is None else plan.traffic_bytes  # None: the plan's traffic is unlimited
     included_bytes = sent_bytes if allowed_bytes is None else min(sent_bytes, max(allowed_bytes - earlier_bytes, 0))
-    month, overage_interval = day.replace(day=1), instance._replace(meter=Meter(Kind.TRAFFIC))
+    month = day.replace(day=1)
     if included_bytes:
         yield charge_of(instance._replace(meter=Meter(Kind.TRAFFIC, _INCLUDED)), month, UNPRICED), included_bytes
     if sent_bytes > included_bytes:
+        overage_interval = instance._replace(meter=Meter(Kind.TRAFFIC))
         rate = tariff.rate(overage_interval.meter, at_ms=from_ms + DAY_MS - 1 if priced_at_ms is None else priced_at_ms)
         yield charge_of(overage_interval, month, rate), sent_bytes - included_bytes
 
@@ -247,8 +249,8 @@ def book(
         sums[charge] = sums.get(charge, 0) + used
     lines, changed = [], {}
     for charge, used in sums.items():
-        key = charge.charge_id
-        before = totals.get(key, Total())
+        charge_id = charge.charge_id
+        before = totals.get(charge_id, Total())
         # `of_booking` yields a booking's total, while all other usage is one day's increment.
         so_far = used if charge.kind == Kind.BOOKING else before.used + used
         if so_far == before.used:
@@ -257,11 +259,11 @@ def book(
         # All charges for one plan together cost at most its monthly price. An amount already booked is never reduced.
         monthly = charge.price if charge.per == Per.MONTH else charge.cap
         if same_plan and charge in same_plan and monthly is not None:
-            paid = sum(totals[other].amount for other in same_plan[charge] if other in totals)
-            amount = max(min(amount, monthly - paid), before.amount)
-        after = totals[key] = changed[charge] = Total(so_far, amount)
+            booked_on_others = sum(totals[other].amount for other in same_plan[charge] if other in totals)
+            amount = max(min(amount, monthly - booked_on_others), before.amount)
+        after = totals[charge_id] = changed[charge] = Total(so_far, amount)
         if (charge.kind, charge.item) != (Kind.TRAFFIC, _INCLUDED):
-            line_id = hashlib.blake2b(key + day.isoformat().encode(), digest_size=_ID_BYTES).digest()
+            line_id = hashlib.blake2b(charge_id + day.isoformat().encode(), digest_size=_ID_BYTES).digest()
             quantity = _quantity(charge.kind, so_far) - _quantity(charge.kind, before.used)
             lines.append(Line(line_id, day, charge, quantity, after.amount - before.amount))
     return lines, changed
@@ -311,6 +313,7 @@ def charge_of(interval: Interval, month: date, rate: Rate) -> Charge:
 
 
 def _cost(charge: Charge, used: int) -> int:
+    """Return what usage costs, in millionths. A price is for a TB, for an hour, or for the whole calendar month."""
     if charge.price is None:
         return 0
     if charge.per == Per.TB:

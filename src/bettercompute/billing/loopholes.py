@@ -68,9 +68,9 @@ def find(
 
 
 def _of_extras(terms: Terms, prices: Mapping[str, int]) -> Iterator[Loophole]:
-    for what, quotas, price in _EXTRAS:
-        if price not in prices and all(terms.quotas[name] is None for name in quotas):
-            fix = f"run {_set_quota(terms, quotas[0])} or {_set_price(price)}"
+    for what, quota_names, price_key in _EXTRAS:
+        if price_key not in prices and all(terms.quotas[name] is None for name in quota_names):
+            fix = f"run {_quota_command(terms, quota_names[0])} or {_price_command(price_key)}"
             yield Loophole(f"can hold {what} without a quota or a price", fix)
 
 
@@ -78,38 +78,37 @@ def _of_plans(terms: Terms, plans: Sequence[Plan], prices: Mapping[str, int]) ->
     has_no_quota = all(terms.quotas[name] is None for name in _INSTANCE_QUOTAS)
     unpriced_plans = [plan.name for plan in plans if plan.hourly is None and plan.monthly is None]
     if unpriced_plans and has_no_quota:
-        fix = f"run {_set_quota(terms, 'instances')} or `better-compute plans set {unpriced_plans[0]} --monthly PRICE`"
-        yield Loophole(f"can hold instances of the plan {unpriced_plans[0]} without a quota or a price", fix)
+        plan_name = unpriced_plans[0]
+        fix = f"run {_quota_command(terms, 'instances')} or `better-compute plans set {plan_name} --monthly PRICE`"
+        yield Loophole(f"can hold instances of the plan {plan_name} without a quota or a price", fix)
     plans_billing_overage = [
         plan.name for plan in plans if plan.traffic_bytes is not None and not plan.throttle_bits_per_second
     ]
     if plans_billing_overage and "traffic_tb" not in prices:
-        fix = f"run {_set_price('traffic_tb')} or `better-compute plans set {plans_billing_overage[0]} --throttle RATE`"
-        yield Loophole(
-            f"can send any traffic beyond the allowance of the plan {plans_billing_overage[0]} for free", fix
-        )
+        plan_name = plans_billing_overage[0]
+        fix = f"run {_price_command('traffic_tb')} or `better-compute plans set {plan_name} --throttle RATE`"
+        yield Loophole(f"can send any traffic beyond the allowance of the plan {plan_name} for free", fix)
     # No quota counts automatic backups, and they outlive their instance.
     plans_with_backups = [plan.name for plan in plans if plan.backup_plan or plan.optional_backup_plan]
     if plans_with_backups and "backup_gib" not in prices:
         problem = f"can keep the automatic backups of the plan {plans_with_backups[0]} without a quota or a price"
-        yield Loophole(problem, f"run {_set_price('backup_gib')}")
+        yield Loophole(problem, f"run {_price_command('backup_gib')}")
 
 
 def _of_bookings(terms: Terms, *, has_plans: bool, sells_gpu_plans: bool) -> Iterator[Loophole]:
     limits = effective_limits(terms.booking_limits)
     if has_plans and terms.quotas["disk_bytes"] is None:
         problem = "can hold any amount of disk in instances that wait for a booking, which cost nothing"
-        yield Loophole(problem, f"run {_set_quota(terms, 'disk_bytes')}")
+        yield Loophole(problem, f"run {_quota_command(terms, 'disk_bytes')}")
     # The remaining loopholes all need a booking that starts in the future.
     if limits["ahead_ms"] == 0:
         return
     if terms.quotas["gpus"] is None:
-        yield Loophole("can book all GPUs ahead, and cancel for free", f"run {_set_quota(terms, 'gpus')}")
+        yield Loophole("can book all GPUs ahead, and cancel for free", f"run {_quota_command(terms, 'gpus')}")
     for name, limit_ms in limits.items():
-        # The limits are `ahead_ms` and `length_ms`. None means unlimited.
-        if limit_ms is None:
-            word = name.removesuffix("_ms")
-            fix = _set_customer(terms, f"--book-{word} DURATION")
+        if limit_ms is None:  # unlimited
+            word = name.removesuffix("_ms")  # "ahead" or "length"
+            fix = _customer_command(terms, f"--book-{word} DURATION")
             yield Loophole("can book GPUs for years to come, and cancel for free", f"run {fix}")
     # An instance keeps its GPUs indefinitely, so even a short future booking stops those GPUs from being sold with a
     # plan. A provider who has set `ahead_ms` explicitly has accepted that.
@@ -117,18 +116,18 @@ def _of_bookings(terms: Terms, *, has_plans: bool, sells_gpu_plans: bool) -> Ite
         ahead = format_duration(DEFAULTS["ahead_ms"] or 0)
         yield Loophole(
             f"can keep GPUs from your plans with GPUs for free, by booking a minute up to {ahead} ahead",
-            f"run {_set_customer(terms, '--book-ahead 0')}, or accept it with `--book-ahead {ahead}`",
+            f"run {_customer_command(terms, '--book-ahead 0')}, or accept it with `--book-ahead {ahead}`",
         )
 
 
-def _set_customer(terms: Terms, option: str) -> str:
+def _customer_command(terms: Terms, option: str) -> str:
     return f"`better-compute customers set {shlex.quote(terms.customer)} {option}`"
 
 
-def _set_quota(terms: Terms, name: str) -> str:
-    return _set_customer(terms, f"--quota {word_for(name)}={'SIZE' if name.endswith('_bytes') else 'N'}")
+def _quota_command(terms: Terms, name: str) -> str:
+    return _customer_command(terms, f"--quota {word_for(name)}={'SIZE' if name.endswith('_bytes') else 'N'}")
 
 
-def _set_price(key: str) -> str:
+def _price_command(key: str) -> str:
     option = "gpu" if key.startswith(GPU) else key.replace("_", "-")
     return f"`better-compute prices set --{option} PRICE`"

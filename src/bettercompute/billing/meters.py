@@ -97,13 +97,13 @@ def quota_usage_increase(before: messages.InstanceSpec, after: messages.Instance
 
 def grows_unmetered_old_copy(before: messages.InstanceSpec, after: messages.InstanceSpec) -> bool:
     """Return whether a change enlarges the old copy that a recovery left behind, which has no quota and no bill."""
-    return after.left_over and max(_size_of(after).less(_size_of(before))) > 0
+    return after.left_over and any(increase > 0 for increase in _size_of(after).less(_size_of(before)))
 
 
 def _size_of(spec: messages.InstanceSpec) -> Holding:
+    """Return the resources that a spec names, even if it is an old copy that counts for no quota."""
     usage = Counter(instances=1, vcpus=spec.vcpus, memory_bytes=spec.memory_bytes)
-    # `KINDS` describes what can be attached to an instance, such as volumes and GPUs. For each kind, `counts` gives its
-    # quota usage and `costs` its billable sizes.
+    # Add what is attached to the instance, such as volumes and GPUs. `counts` returns a kind's quota usage.
     for kind in KINDS.values():
         if kind.counts:
             usage.update(kind.counts(spec))
@@ -118,11 +118,13 @@ def meters_of(entry: messages.InstanceSpec, *, gpu_model: str) -> set[Meter]:
         return set()
     sizes = (entry.vcpus, entry.memory_bytes, own_root_bytes(entry))
     meters = [Meter(Kind.INSTANCE, entry.plan, 1, entry.plan_version, *sizes)]
-    costs = (cost for kind in KINDS.values() if kind.costs for cost in kind.costs(entry).items())
-    items: dict[str, str] = {Kind.GPU: gpu_model, Kind.VOLUME: entry.pool.name}
-    for name, size in costs:
+    # For each kind of attachment, `costs` returns billable sizes, not money, keyed by the meter's kind.
+    attachment_sizes = (pair for kind in KINDS.values() if kind.costs for pair in kind.costs(entry).items())
+    item_by_kind: dict[str, str] = {Kind.GPU: gpu_model, Kind.VOLUME: entry.pool.name}
+    for meter_kind, size in attachment_sizes:
         # Of all attachments, only GPUs have a price that a plan can include.
-        meters.append(Meter(Kind(name), items.get(name, ""), size, entry.plan_version if name == Kind.GPU else 0))
+        plan_version = entry.plan_version if meter_kind == Kind.GPU else 0
+        meters.append(Meter(Kind(meter_kind), item_by_kind.get(meter_kind, ""), size, plan_version))
     # Meter the root disk beyond the plan separately from the volumes, because a shop that has sold this extra disk
     # must leave it out of its usage billing.
     meters.append(Meter(Kind.VOLUME, entry.pool.name, entry.disk_beyond_plan_bytes, disk_bytes=entry.root_disk_bytes))

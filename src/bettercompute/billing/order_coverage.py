@@ -129,12 +129,12 @@ def assign_invoicing_services(
     `accounts` maps each customer whose whole account is one order to that order's reference. All lines of such a
     customer are invoiced as usage, so none is covered.
     """
-    moved = {(move.former_owner, move.reference): move.instance_id for move in moves}
+    transferred = {(transfer.former_owner, transfer.reference): transfer.instance_id for transfer in moves}
     assigned = []
     for line in lines:
         if line.charge.owner in accounts:
             assigned.append(line._replace(covered=False, service=accounts[line.charge.owner]))
-        elif _is_left_behind(line, moved):
+        elif _is_left_behind(line, transferred):
             assigned.append(line._replace(covered=False, service=""))
         else:
             assigned.append(line._replace(service=line.charge.reference))
@@ -166,15 +166,15 @@ def may_be_left_behind(line: Line) -> bool:
     return not line.covered and line.charge.kind in (Kind.ADDRESS, Kind.PREFIX, Kind.VOLUME)
 
 
-def _is_left_behind(line: Line, moved: Mapping[tuple[str, str], str]) -> bool:
+def _is_left_behind(line: Line, transferred: Mapping[tuple[str, str], str]) -> bool:
     """Return whether a line is for a resource that stayed with the former owner when its order went to another.
 
-    The order's new owner must not pay for it. `moved` maps (former owner, reference) to the new owner's instance.
+    The order's new owner must not pay for it. `transferred` maps (former owner, reference) to the new owner's instance.
     """
     charge = line.charge
-    if not may_be_left_behind(line) or (instance_id := moved.get((charge.owner, charge.reference))) is None:
+    if not may_be_left_behind(line) or (instance_id := transferred.get((charge.owner, charge.reference))) is None:
         return False
-    # The transferred instance's own backups are covered only until the transfer.
+    # The transferred instance's own backups are covered only until the transfer, so an uncovered one stays behind too.
     return charge.resource_id != instance_id or (charge.kind == Kind.BACKUP and not line.covered)
 
 
@@ -193,9 +193,10 @@ def _is_always_covered(interval: Interval) -> bool:
 
 
 def _covered_size(interval: Interval, cover: OrderCoverage) -> int:
+    """Return how much of a meter's size the order includes, apart from backups and from what is always covered."""
     meter = interval.meter
     if meter.kind == Kind.ADDRESS:
-        return 0 if _is_always_covered(interval) else meter.size  # 0: it was yielded already
+        return 0 if _is_always_covered(interval) else meter.size
     if meter.kind == Kind.LICENCE:
         return meter.size if meter.item in cover.licences else 0
     if meter.kind == Kind.VOLUME and meter.disk_bytes:  # the root disk's space beyond the plan

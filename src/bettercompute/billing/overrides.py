@@ -29,7 +29,8 @@ def limits_of(entry: messages.InstanceSpec, plan: Plan) -> dict[str, int]:
     overridden = {field.name: value for field, value in entry.overrides.ListFields()}
     limits = {name: overridden.get(name, getattr(plan, name)) for name in LIMITS}
     bandwidths = (limits["bandwidth_bits_per_second"], entry.throttle_bits_per_second)
-    return limits | {"bandwidth_bits_per_second": min(filter(None, bandwidths), default=0)}
+    lowest_bandwidth = min((bandwidth for bandwidth in bandwidths if bandwidth), default=0)
+    return limits | {"bandwidth_bits_per_second": lowest_bandwidth}
 
 
 def deny_out_of(entry: messages.InstanceSpec, plan: Plan) -> list[str]:
@@ -58,7 +59,7 @@ def infer_overrides(entry: messages.InstanceSpec, plan: Plan | None, *, backup_p
     Release 0.3.0 records no overrides. So a setting that matches neither the recorded overrides nor the plan counts as
     an override too.
     """
-    found = messages.InstanceOverrides.FromString(entry.overrides.SerializeToString())
+    found = messages.InstanceOverrides.FromString(entry.overrides.SerializeToString())  # a copy
     is_recorded = entry.HasField("overrides")
     if plan is None and is_recorded:
         return found  # without a plan, settings that are not recorded as overrides are left from a former plan
@@ -85,10 +86,10 @@ def record_overrides(
 
     `replaced` are the plan's outgoing rules that the request's rules replace. Any that the request omits is lifted.
     """
-    overrides.SetInParent()
+    overrides.SetInParent()  # even empty overrides then count as recorded in `infer_overrides`
     for name in LIMITS:
         if (value := getattr(asked, name)) is not None:
-            check({name: value})
+            check({name: value})  # refuses a value that is out of range
             setattr(overrides, name, value)
     if asked.deny_out is not None:
         overrides.deny_out[:] = _normalized(asked.deny_out)
@@ -116,4 +117,5 @@ def overrides_stricter_than_plan(overrides: messages.InstanceOverrides, plan: Pl
 
 
 def _normalized(deny_out: Sequence[str]) -> list[str]:
+    """Parse rules and format them again, so that equal rules have equal texts."""
     return rules.deny_out_texts(messages.NetworkPolicy(egress=rules.egress(deny_out)))

@@ -126,34 +126,36 @@ def settings_for(plan: Plan, asked: Settings, *, denied: Sequence[str] = ()) -> 
     """
     if any(getattr(asked, name) not in (None, getattr(plan, name)) for name in _SIZES):
         raise refuse(Reason.BAD_REQUEST, f"plan {plan.name} fixes the size: leave out --vcpus, --memory and --disk")
-    values = {name: getattr(plan, name) for name in (*_SIZES, *settings.LIMITS) if getattr(asked, name) is None}
+    from_plan = {name: getattr(plan, name) for name in (*_SIZES, *settings.LIMITS) if getattr(asked, name) is None}
     denied = denied if asked.deny_out is None else asked.deny_out
-    return replace(asked, **values, deny_out=list(dict.fromkeys([*denied, *plan.deny_out])))
+    return replace(asked, **from_plan, deny_out=list(dict.fromkeys([*denied, *plan.deny_out])))
 
 
 def check_switch(entry: messages.InstanceSpec, plan: Plan, *, present: Plan | None = None) -> None:
     """Refuse a change of plan that the instance cannot make in place. `present` is its current plan."""
     if plan.disk_bytes < entry.root_disk_bytes:
         disks = f"its disk of {format_size(entry.root_disk_bytes)} cannot shrink to {format_size(plan.disk_bytes)}"
-        raise _no_switch(entry, plan, disks)
+        raise _refuse_switch(entry, plan, disks)
     # The provider may have put the instance on another network than its current plan names. That must not prevent an
     # upgrade, so the new plan may name either of the two networks.
     keeps_network = plan.network == entry.networks[0].name or (present is not None and plan.network == present.network)
     # A private-only instance has no address of any plan's network.
     if not (keeps_network or (entry.private_only and entry.networks[0].nat)):
-        raise _no_switch(entry, plan, f"its addresses are of the network {entry.networks[0].name}, not {plan.network}")
+        raise _refuse_switch(
+            entry, plan, f"its addresses are of the network {entry.networks[0].name}, not {plan.network}"
+        )
     # Likewise, the provider may have moved its disks to another pool than its plan's.
     present_plan_pool = "" if present is None else present.pool
     if plan.pool not in (entry.pool.name, present_plan_pool):
-        raise _no_switch(entry, plan, "its disks are on another kind of storage")
+        raise _refuse_switch(entry, plan, "its disks are on another kind of storage")
     # GPUs that come from a booking are not part of the plan.
     if plan.gpus != (0 if entry.booking_id else len(entry.device_ids)):
-        raise _no_switch(entry, plan, "an instance keeps its number of GPUs")
+        raise _refuse_switch(entry, plan, "an instance keeps its number of GPUs")
     # The plan and the instance must agree on dedicated CPUs. One exception: an instance that has dedicated CPUs
     # although its current plan has shared ones may change to another plan with shared CPUs.
     both_plans_are_shared = present is not None and not present.dedicated and not plan.dedicated
     if plan.dedicated != has_dedicated_cpus(entry) and not both_plans_are_shared:
-        raise _no_switch(entry, plan, "only one of the two has dedicated CPUs")
+        raise _refuse_switch(entry, plan, "only one of the two has dedicated CPUs")
 
 
 def check_sizes_kept(entry: messages.InstanceSpec, asked: Settings) -> None:
@@ -165,7 +167,8 @@ def check_sizes_kept(entry: messages.InstanceSpec, asked: Settings) -> None:
 
 
 def _check_throttle(plan: Plan) -> None:
-    rate, allowed = plan.throttle_bits_per_second, settings.SETTINGS["bandwidth_bits_per_second"].number
+    rate = plan.throttle_bits_per_second
+    allowed = settings.SETTINGS["bandwidth_bits_per_second"].number  # the range of any bandwidth limit
     assert allowed is not None
     if rate and plan.traffic_bytes is None:
         raise refuse(Reason.BAD_REQUEST, "unlimited traffic is never throttled: add --traffic SIZE, or --throttle none")
@@ -174,6 +177,6 @@ def _check_throttle(plan: Plan) -> None:
         raise refuse(Reason.BAD_REQUEST, f"--throttle cannot be {rate:,} bits a second: give {limits}, such as 10Mbit")
 
 
-def _no_switch(spec: messages.InstanceSpec, plan: Plan, why: str) -> Refused:
+def _refuse_switch(spec: messages.InstanceSpec, plan: Plan, why: str) -> Refused:
     problem = f"instance {spec.name} cannot change to plan {plan.name}, because {why}"
     return conflict(Code.PLAN_MISMATCH, problem, "choose another plan, or create a new instance and copy the data")

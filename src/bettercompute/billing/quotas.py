@@ -33,7 +33,7 @@ class Holding(NamedTuple):
     """Public ports."""
 
     def less(self, other: Holding) -> Holding:
-        """Return the difference."""
+        """Return this holding minus `other`, field by field."""
         return Holding(*(value - other_value for value, other_value in zip(self, other, strict=True)))
 
 
@@ -62,8 +62,9 @@ def changed(quotas: Quotas, asked: Quotas) -> dict[str, int | None]:
     for name, limit in asked.items():
         if name not in DEFAULTS:
             raise refuse(Reason.BAD_REQUEST, f"there is no quota {shown(name)}: there are {', '.join(DEFAULTS)}")
-        if limit is not None and (limit < 0 or (name.endswith("_bytes") and 0 < limit < _BYTES_MIN)):
-            fix = "a size with its unit, such as 64GiB" if name.endswith("_bytes") else "0 or more"
+        is_size = name.endswith("_bytes")
+        if limit is not None and (limit < 0 or (is_size and 0 < limit < _BYTES_MIN)):
+            fix = "a size with its unit, such as 64GiB" if is_size else "0 or more"
             raise refuse(Reason.BAD_REQUEST, f"the quota {word_for(name)} cannot be {limit}: give {fix}")
     return {**DEFAULTS, **quotas, **asked}
 

@@ -59,7 +59,8 @@ def quote(
     meters: Collection[Meter], tariff: Tariff, *, now_ms: int, before: Collection[Meter] = (), has_backups: bool = False
 ) -> Quote:
     """Return what meters cost at today's prices, for the first hour of this month and for all of it."""
-    tariff, month = tariff.frozen(now_ms), charges.day_at(now_ms).replace(day=1)
+    tariff = tariff.frozen(now_ms)  # today's prices then apply to the whole month
+    month = charges.day_at(now_ms).replace(day=1)
     usage = [rate for meter in meters if meter.kind == Kind.INSTANCE for rate in _traffic_rates(meter, tariff)]
     if has_backups:
         usage.append(UsageRate(Kind.BACKUP, tariff.rate(Meter(Kind.BACKUP), at_ms=now_ms)))
@@ -68,12 +69,12 @@ def quote(
 
 def quote_booking_lines(parts: Iterable[BookedGpus], tariff: Tariff, *, made_at_ms: int) -> list[charges.Line]:
     """Return the lines that the ledger has for a booking once it has ended, added up by model and price."""
-    day, uses = charges.day_at(made_at_ms), list[charges.Use]()
+    day = charges.day_at(made_at_ms)
+    uses: list[charges.Use] = []
     for model, device_ids, delivery in parts:
-        # The empty fields are the resource's id, owner, name and reference, which do not affect the price.
-        booked = Interval("", "", "", "", Meter(Kind.BOOKING, model), delivery.starts_at_ms, delivery.ends_at_ms)
-        uses += charges.of_booking(booked, delivery, device_ids, tariff, (), day=day, made_at_ms=made_at_ms)
-    lines, _ = charges.book(uses, {}, day=day)
+        booked = _anonymous_interval(Meter(Kind.BOOKING, model), delivery.starts_at_ms, delivery.ends_at_ms)
+        uses += charges.of_booking(booked, delivery, device_ids, tariff, doubts=(), day=day, made_at_ms=made_at_ms)
+    lines, _ = charges.book(uses, totals={}, day=day)
     return lines
 
 
@@ -92,15 +93,20 @@ def _lines(meters: Collection[Meter], tariff: Tariff, month: date) -> list[Quote
 
 def _cost_until(meter: Meter, tariff: Tariff, month: date, *, until_ms: int) -> int:
     """Return what a meter costs from the start of the month until `until_ms`."""
-    # As in `quote_booking_lines`, the empty fields would identify the resource.
-    uses = charges.of_interval(Interval("", "", "", "", meter), tariff, (), day=month, until_ms=until_ms)
-    lines, _ = charges.book(uses, {}, day=month)
+    uses = charges.of_interval(_anonymous_interval(meter), tariff, doubts=(), day=month, until_ms=until_ms)
+    lines, _ = charges.book(uses, totals={}, day=month)
     return sum(line.amount for line in lines)
+
+
+def _anonymous_interval(meter: Meter, since_ms: int = 0, until_ms: int | None = None) -> Interval:
+    """Return an interval of no particular resource or owner, which do not affect the price."""
+    return Interval(resource_id="", owner="", name="", reference="", meter=meter, since_ms=since_ms, until_ms=until_ms)
 
 
 def _traffic_rates(instance: Meter, tariff: Tariff) -> list[UsageRate]:
     """Return the price of an instance's traffic, if it has one. `tariff` is frozen, so any `at_ms` will do."""
-    plan, rate = tariff.plan_of(instance), tariff.rate(Meter(Kind.TRAFFIC), at_ms=0)
+    plan = tariff.plan_of(instance)
+    rate = tariff.rate(Meter(Kind.TRAFFIC), at_ms=0)
     if plan is None:
         return [UsageRate(Kind.TRAFFIC, rate)]
     if plan.traffic_bytes is None:  # unlimited traffic

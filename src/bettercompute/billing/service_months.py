@@ -110,9 +110,10 @@ class TrafficTermsHistory:
     def extra_bytes(self, owner: str, first_day: date, last_day: date) -> int:
         """Return the most extra traffic that an owner has had on these days."""
         owner_terms = [term for term in self.terms if term.owner == owner and term.day <= last_day]
-        before = [earlier_term for earlier_term in owner_terms if earlier_term.day < first_day]
+        earlier_count = sum(term.day < first_day for term in owner_terms)
         # Start with the last terms that began before `first_day`, because they still applied on that day.
-        return max((term.extra_bytes for term in owner_terms[max(len(before) - 1, 0) :]), default=0)
+        terms_in_force = owner_terms[max(earlier_count - 1, 0) :]
+        return max((term.extra_bytes for term in terms_in_force), default=0)
 
     def pool_bytes(self, owner: str, month: date) -> int:
         """Return what extra traffic and resets add to an owner's pool."""
@@ -132,31 +133,32 @@ class TrafficTermsHistory:
         """Yield the instance's own months endlessly. A new reset day applies from the end of the current period."""
         with_reset_day = [term for term in self.terms if term.reset_day]
         first_day = min(max(term.day, term.first_month) for term in with_reset_day)
-        # True if the instance had a reset day at once, as in a new order, and did not wait for a new month to leave a
-        # pool.
+        # A new order has its reset day at once, whereas an instance that leaves a pool waits for the next month.
         is_first_of_order = any(term.first_month <= term.day == first_day for term in with_reset_day)
         while True:
             # A period starts at midnight, so a reset day set on its first day applies only to the next period.
             # The exception is the first period of a new order, which also gets a whole allowance.
             set_by_day = first_day if is_first_of_order else first_day - timedelta(days=1)
             reset_day = [term.reset_day for term in with_reset_day if term.day <= set_by_day][-1]
-            previous, following = _resets_around(first_day, reset_day)
-            if is_first_of_order or previous == first_day:
-                yield AllowancePeriod(first_day, following)
-            else:
-                yield AllowancePeriod(first_day, following, month_days=(following - previous).days)
-            first_day, is_first_of_order = following, False
+            previous_reset, next_reset = _resets_around(first_day, reset_day)
+            if is_first_of_order or previous_reset == first_day:
+                yield AllowancePeriod(first_day, next_reset)
+            else:  # a short period, with a prorated allowance
+                yield AllowancePeriod(first_day, next_reset, month_days=(next_reset - previous_reset).days)
+            first_day = next_reset
+            is_first_of_order = False
 
     def tally(self, period: AllowancePeriod, portions: Sequence[DailyTraffic], *, last_day: date) -> PeriodUsage:
         """Add up a period until the end of a day. `portions` are in the order in which they were reported."""
         by_day = defaultdict(list)
         for portion in portions:
             by_day[portion.day].append(portion)
-        tally, day = PeriodUsage(), period.first_day
+        usage = PeriodUsage()
+        day = period.first_day
         while day < period.resets_on and day <= last_day:
-            self._add_day(tally, period, by_day[day], day=day)
+            self._add_day(usage, period, by_day[day], day=day)
             day += timedelta(days=1)
-        return tally
+        return usage
 
     def _add_day(
         self, usage: PeriodUsage, period: AllowancePeriod, portions: Sequence[DailyTraffic], *, day: date
@@ -164,10 +166,10 @@ class TrafficTermsHistory:
         """Add one day's portions to `usage`. Changes of terms and resets are placed by the bytes sent before them."""
         term_offsets = [term.after_bytes for term in self.terms if term.day == day]
         reset_offsets = [reset.after_bytes for reset in self.resets if reset.day == day]
-        # Drop the markers of the first split, so that each None in the loop stands for a reset.
-        split_by_terms = [part for part in _cut(portions, term_offsets) if part is not None]
+        # A split is marked by None. Drop the markers of the first split, so that each None in the loop is a reset.
+        split_by_terms = [part for part in _split_at_offsets(portions, term_offsets) if part is not None]
         passed_bytes = 0
-        for part in _cut(split_by_terms, reset_offsets):
+        for part in _split_at_offsets(split_by_terms, reset_offsets):
             if part is None:
                 usage.sent_bytes = usage.included_bytes = 0
                 continue
@@ -207,13 +209,14 @@ def _resets_around(day: date, reset_day: int) -> tuple[date, date]:
     return (current, after) if current <= day else (before, current)
 
 
-def _cut(portions: Sequence[DailyTraffic], after_bytes: Sequence[int]) -> Iterator[DailyTraffic | None]:
+def _split_at_offsets(portions: Sequence[DailyTraffic], after_bytes: Sequence[int]) -> Iterator[DailyTraffic | None]:
     """Yield a day's portions, split at each byte offset in `after_bytes`, with None to mark each split.
 
     Portions of 10 and 20 bytes with the offset 15 give 10, 5, None, 15. Offsets beyond the day's last byte give one
     None at the end.
     """
-    cuts, passed_bytes = sorted(after_bytes, reverse=True), 0
+    cuts = sorted(after_bytes, reverse=True)  # a stack, with the next offset on top
+    passed_bytes = 0
     for portion in portions:
         end_bytes = passed_bytes + portion.sent_bytes
         while cuts and cuts[-1] <= end_bytes:

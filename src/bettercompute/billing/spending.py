@@ -35,5 +35,8 @@ def next_check_delay_ms(*, spent: int, limit: int) -> int:
 
 def monthly_cost(plan: Plan | None) -> int:
     """Return what an instance of a plan costs in an average month."""
-    prices = () if plan is None else (plan.monthly, None if plan.hourly is None else plan.hourly * _HOURS_OF_MONTH)
-    return min((price for price in prices if price is not None), default=0)
+    if plan is None:
+        return 0
+    by_the_hour = None if plan.hourly is None else plan.hourly * _HOURS_OF_MONTH
+    # If a plan has both prices, the monthly one is a cap.
+    return min((price for price in (plan.monthly, by_the_hour) if price is not None), default=0)

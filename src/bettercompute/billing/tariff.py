@@ -42,7 +42,7 @@ POOL_VOLUME: Final = "volume_gib:"
 ANY: Final = "*"
 """The model or plan that stands for all without a price of their own."""
 
-_MONTHLY: Final[Mapping[str, str]] = {
+_MONTHLY_PRICE_KEYS: Final[Mapping[str, str]] = {
     Kind.SNAPSHOT: "snapshot_gib",
     Kind.BACKUP: "backup_gib",
     Kind.ADDRESS: "address",
@@ -84,8 +84,7 @@ class Tariff:
     def __init__(self, plans: Iterable[Plan], price_lists: Sequence[PriceList]) -> None:
         self._plans = {(plan.name, plan.version): plan for plan in plans}
         self._starts_ms = [price_list.since_ms for price_list in price_lists]
-        # The empty list in front applies before the first price list, so `bisect_right` on `_starts_ms` is an index
-        # here.
+        # No prices apply before the first price list, so item N has the prices after N lists have started.
         self._prices: list[Mapping[str, int]] = [{}, *(price_list.prices for price_list in price_lists)]
 
     def plan_of(self, meter: Meter) -> Plan | None:
@@ -116,15 +115,15 @@ class Tariff:
             # GPUs that come with a plan are included in the plan's price.
             return UNPRICED if meter.plan_version else _rate(gpu_price(meter.item, prices), Per.HOUR)
         if meter.kind == Kind.MACHINE:
-            named = (price for key, price in prices.items() if key.casefold() == MACHINE + meter.item.casefold())
-            return _rate(next(named, prices.get(MACHINE + ANY)), Per.MONTH)
+            of_its_plan = (price for key, price in prices.items() if key.casefold() == MACHINE + meter.item.casefold())
+            return _rate(next(of_its_plan, prices.get(MACHINE + ANY)), Per.MONTH)
         if meter.kind == Kind.LICENCE:
             return _rate(prices.get(LICENCE + meter.item), Per.MONTH)
         if meter.kind == Kind.TRAFFIC:
             return _rate(prices.get("traffic_tb"), Per.TB)
         if meter.kind == Kind.VOLUME:
             return _rate(volume_price(meter.item, prices), Per.MONTH)
-        return _rate(prices.get(_MONTHLY[meter.kind]), Per.MONTH)
+        return _rate(prices.get(_MONTHLY_PRICE_KEYS[meter.kind]), Per.MONTH)
 
 
 def volume_price(pool: str, prices: Mapping[str, int]) -> int | None:
@@ -158,12 +157,13 @@ def gpu_model_name_for_meter(model: str, prices: Mapping[str, int]) -> str:
     """Return the model name to store in a new GPU meter: `model`, or an alias if that has a more specific price."""
     if gpu_models.current_name(model) != model:
         return model  # it was sold under this name by an earlier release
-    # `closest_name` looks at all aliases of the model, but billing looks only at the stored name. So store an alias by
-    # which billing will find that same price.
-    names = priced_models(prices)
-    closest = gpus.closest_name(model, names)
-    fitting = (name for name in gpu_models.names_of(model) if gpus.find_most_specific_name(name, names) == closest)
-    return next(fitting, closest or model)
+    priced_names = priced_models(prices)
+    best_priced_name = gpus.closest_name(model, priced_names)  # considers all aliases of the model
+    # `gpu_price` looks only at the stored name, so store an alias by which it finds that same price.
+    for alias in gpu_models.names_of(model):
+        if gpus.find_most_specific_name(alias, priced_names) == best_priced_name:
+            return alias
+    return best_priced_name or model
 
 
 def gpu_price(model: str, prices: Mapping[str, int]) -> int | None:

@@ -79,12 +79,14 @@ def confirmed_bytes_by_day(sent: SentTraffic, month: date, doubts: Sequence[Doub
     """Return the bytes of each day, or 0 for unconfirmed days, on which only a host has reported the instance."""
     if not doubts:
         return sent.by_day
-    # `day=date.max` accepts a confirmation whenever it was given.
+
+    def is_whole_day_confirmed(at_ms: int) -> bool:
+        # `day=date.max` accepts a confirmation whenever it was given.
+        return charges.list_confirmed_periods(at_ms, at_ms + DAY_MS, doubts, day=date.max) == [(at_ms, at_ms + DAY_MS)]
+
     starts_ms = (charges.start_ms(month) + day * DAY_MS for day in range(_DAYS_MAX))
     return [
-        sent_bytes
-        if charges.list_confirmed_periods(at_ms, at_ms + DAY_MS, doubts, day=date.max) == [(at_ms, at_ms + DAY_MS)]
-        else 0
+        sent_bytes if is_whole_day_confirmed(at_ms) else 0
         for at_ms, sent_bytes in zip(starts_ms, sent.by_day, strict=True)
     ]
 
@@ -130,14 +132,15 @@ class CustomerTrafficMonth:
 
     def pool(self) -> Allowance | None:
         """Return the owner's pool, or None if none of its plans in this month had pooled traffic."""
-        earnings, sent = list(self._earnings()), self._pooled()
+        earnings = list(self._earnings())
+        sent = self._pooled_traffic()
         if not (earnings or sent):
             return None
-        return Allowance(_total(earnings), sum(sum(record.by_day) for record, _ in sent))
+        return Allowance(_total_earned_bytes(earnings), sum(sum(record.by_day) for record, _ in sent))
 
     def earned_bytes(self, now_ms: int) -> int:
         """Return the allowance that its pool would have if all its instances were deleted now."""
-        return _total(list(self._earnings(until_ms=now_ms)))
+        return _total_earned_bytes(list(self._earnings(until_ms=now_ms)))
 
     def ended_at(self, now_ms: int) -> CustomerTrafficMonth:
         """Return the month as it would be if all its instances were deleted now."""
@@ -161,8 +164,9 @@ class CustomerTrafficMonth:
 
     def overage(self) -> Iterator[Use]:
         """Yield the bytes beyond its pool, shared among the instances and prices by what was sent under each."""
-        earnings, sent = list(self._earnings()), self._pooled()
-        allowance_bytes = _total(earnings)
+        earnings = list(self._earnings())
+        sent = self._pooled_traffic()
+        allowance_bytes = _total_earned_bytes(earnings)
         if sum(sum(record.by_day) for record, _ in sent) <= allowance_bytes:
             return
         charging = [record for record, plan in sent if not plan.throttle_bits_per_second]
@@ -186,7 +190,8 @@ class CustomerTrafficMonth:
         count, so they are billed if the customer later deletes the instances that would have earned the allowance.
         """
         start_ms = charges.start_ms(self.month)
-        late_bytes, throttled_by_day = 0, [0] * _DAYS_MAX
+        late_bytes = 0
+        throttled_by_day = [0] * _DAYS_MAX
         for record in throttling:
             # A report may arrive days after its interval has ended, when the pool has already shrunk. So count its
             # bytes on the interval's last day. If that day was in an earlier month, they count in full.
@@ -201,14 +206,15 @@ class CustomerTrafficMonth:
             for day, sent_bytes in enumerate(record.by_day):
                 throttled_by_day[min(day, last_day)] += sent_bytes
         counted_bytes = late_bytes
-        for day, highest_bytes in enumerate(_highest_by_day(earnings, start_ms)):
+        for day, highest_bytes in enumerate(_highest_allowance_by_day(earnings, start_ms)):
             # The order within a day is unknown, so count throttled traffic first. In the opposite order, a customer
             # could use its allowance twice on that day.
             counted_bytes += min(throttled_by_day[day], max(highest_bytes - counted_bytes, 0))
             counted_bytes += sum(record.by_day[day] for record in charging)
         return counted_bytes
 
-    def _pooled(self) -> list[tuple[SentTraffic, Plan]]:
+    def _pooled_traffic(self) -> list[tuple[SentTraffic, Plan]]:
+        """Return the confirmed traffic that goes through the pool, each record with its plan."""
         planned = ((record, pooled_plan(self.tariff, record.interval)) for record in self.sent)
         confirmed = ((record._replace(by_day=self._confirmed_days(record)), plan) for record, plan in planned if plan)
         return [(record, plan) for record, plan in confirmed if any(record.by_day)]
@@ -261,11 +267,12 @@ def _earn(times: Sequence[tuple[int, int, Plan]], *, end_ms: int, month_ms: int)
     `times` has the start, the end and the plan version of each period.
     """
     # Divide a month's share into this many units, so that each millisecond earns a whole number under every plan.
-    month_units = math.lcm(*(_full_ms(plan, month_ms) for _, _, plan in times))
+    month_units = math.lcm(*(_ms_until_month_is_paid(plan, month_ms) for _, _, plan in times))
     units_left = month_units
     earned = 0  # in bytes times `month_units`, so that only the yielded values are rounded
     for from_ms, until_ms, plan in times:
-        units_per_ms, traffic_bytes = month_units // _full_ms(plan, month_ms), plan.traffic_bytes or 0
+        units_per_ms = month_units // _ms_until_month_is_paid(plan, month_ms)
+        traffic_bytes = plan.traffic_bytes or 0
         units = min((until_ms - from_ms) * units_per_ms, units_left)
         units_if_kept = min((end_ms - from_ms) * units_per_ms, units_left)
         yield _Earning(
@@ -279,18 +286,18 @@ def _earn(times: Sequence[tuple[int, int, Plan]], *, end_ms: int, month_ms: int)
         earned += units * traffic_bytes
 
 
-def _full_ms(plan: Plan, month_ms: int) -> int:
-    """Return after how long an instance has paid for a whole month."""
+def _ms_until_month_is_paid(plan: Plan, month_ms: int) -> int:
+    """Return when an instance has paid for a whole month: early, if its hourly price reaches the monthly cap."""
     if plan.hourly and plan.monthly:
         return min(plan.monthly * _HOUR_MS // plan.hourly, month_ms)
     return month_ms
 
 
-def _total(earnings: Sequence[_Earning]) -> int:
+def _total_earned_bytes(earnings: Sequence[_Earning]) -> int:
     return sum(earning.after_bytes - earning.before_bytes for earning in earnings)
 
 
-def _highest_by_day(earnings: Sequence[_Earning], start_ms: int) -> Iterator[int]:
+def _highest_allowance_by_day(earnings: Sequence[_Earning], start_ms: int) -> Iterator[int]:
     """Yield the highest allowance that the pool has shown on each day.
 
     The pool shows an instance's allowance as if the instance were kept to the month's end. So each earning makes two
@@ -302,7 +309,7 @@ def _highest_by_day(earnings: Sequence[_Earning], start_ms: int) -> Iterator[int
         (max(earning.until_ms, earning.from_ms + 1), earning.after_bytes - earning.if_kept_bytes)
         for earning in earnings
     ]
-    steps.sort(reverse=True)
+    steps.sort(reverse=True)  # a stack, with the earliest step on top
     shown_bytes = 0
     for day in range(_DAYS_MAX):
         highest_bytes = shown_bytes

@@ -64,12 +64,12 @@ RISK_AHEAD_MS: Final = 86_400_000
 # The most assignments on a node. Each device has one current assignment, and may have a second after a database
 # restore. The last third is for assignments that the node refuses.
 _ASSIGNMENTS_MAX: Final = 3 * MAX_DEVICES
-_MILLIS: Final = 1_000
+_MILLIS_PER_VCPU: Final = 1_000
 _DEVICE_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9:./-]{0,99}")
 _NO_REPORTED_STATE: Final = messages.ASSIGNMENT_STATE_UNSPECIFIED
 _ACTIVE: Final = messages.ASSIGNMENT_STATE_ACTIVE
 _ENDING_STATES: Final = (messages.ASSIGNMENT_STATE_ENDING, messages.ASSIGNMENT_STATE_DELETED)
-_MISSING: Final = (gpu_faults.GONE, gpu_faults.PART_MISSING)
+_MISSING_DEVICE_FAULTS: Final = (gpu_faults.GONE, gpu_faults.PART_MISSING)
 _OLD_DAEMON: Final = "old-daemon"
 _REFUSES: Final = "node-refuses"
 _NOT_REPORTED: Final = "not-reported"
@@ -130,13 +130,14 @@ class Node:
         `counts(device_id, fault)` selects the faults to consider.
         """
         reported_faults = {device.device_id: device.fault for device in self.room.devices} if self.room else {}
-        found = [
-            (key, fault)
-            for key, parent_id in sorted(one.devices.items())
-            for fault in (reported_faults.get(key), self.disabled.get(parent_id or key))
-            if fault is not None and fault.reason and counts(key, fault)
+        faults = [
+            (device_id, fault)
+            for device_id, parent_id in sorted(one.devices.items())
+            for fault in (reported_faults.get(device_id), self.disabled.get(parent_id or device_id))
+            if fault is not None and fault.reason and counts(device_id, fault)
         ]
-        return min(found, key=lambda pair: pair[1].reason not in gpu_faults.LASTING, default=None)
+        lasting = [(device_id, fault) for device_id, fault in faults if fault.reason in gpu_faults.LASTING]
+        return next(iter(lasting or faults), None)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -170,11 +171,14 @@ def read_report(
     known = {allocation.allocation_id: allocation for allocation in allocations}
     if node.statement is None or node.room is None:
         return Reading(allocations=list(known.values()))
-    adopted, refused, complete, owners = set(), [], True, dict(owners)
+    adopted, refused = set(), []
+    complete = True
+    owners = dict(owners)  # a copy, to which adopted bookings are added
     assignment_count = sum(allocation.stage in {State.ACTIVE, State.ENDING} for allocation in known.values())
     statuses = {status.allocation_id: status for status in node.statement.assignments}
     for allocation_id, status in statuses.items():
-        allocation, is_deleted = known.get(allocation_id), status.state == messages.ASSIGNMENT_STATE_DELETED
+        allocation = known.get(allocation_id)
+        is_deleted = status.state == messages.ASSIGNMENT_STATE_DELETED
         if status.HasField("spec") and status.spec.changed_at_ms > _changed_at_ms(allocation):
             try:
                 if allocation_id in foreign:
@@ -238,9 +242,9 @@ def advance(node: Node, reading: Reading) -> list[Allocation]:
     # Then the allocations that are due begin, if their devices are still free.
     for position, allocation in enumerate(result):
         if allocation.stage is State.BOOKED and allocation.starts_at_ms <= node.now_ms:
-            result[position] = _begin(allocation, node, holders, is_accounted=reading.complete)
+            result[position] = _begin(allocation, node, holders, is_reading_complete=reading.complete)
             holders |= dict.fromkeys(result[position].held, result[position])
-    return [_explain(_track_offline_time(allocation, node), node, holders) for allocation in result]
+    return [_with_reason_and_risk(_track_offline_time(allocation, node), node, holders) for allocation in result]
 
 
 def compose(node: Node, allocations: Iterable[Allocation]) -> messages.DevicesSection:
@@ -280,7 +284,8 @@ def granted(node: Node, allocations: Iterable[Allocation]) -> dict[str, tuple[st
 
 def end(one: Allocation, *, now_ms: int) -> Allocation:
     """Return an allocation that somebody has ended before its time."""
-    if one.replaced_by is not None or (one.ends_at_ms <= now_ms and one.stage in {State.ENDING, State.ENDED}):
+    is_already_over = one.ends_at_ms <= now_ms and one.stage in {State.ENDING, State.ENDED}
+    if one.replaced_by is not None or is_already_over:
         return one
     ends_at_ms = min(one.ends_at_ms, now_ms)
     one = replace(one, starts_at_ms=min(one.starts_at_ms, ends_at_ms), ends_at_ms=ends_at_ms)
@@ -316,7 +321,9 @@ def _decided_at_ms(allocation: Allocation, now_ms: int) -> int:
 
 
 def _assignment_of(allocation: Allocation, *, changed_at_ms: int, deleted: bool = False) -> messages.DeviceAssignment:
-    limits = messages.ResourceLimits(cpu_millis=allocation.vcpus * _MILLIS, memory_bytes=allocation.memory_bytes)
+    limits = messages.ResourceLimits(
+        cpu_millis=allocation.vcpus * _MILLIS_PER_VCPU, memory_bytes=allocation.memory_bytes
+    )
     return messages.DeviceAssignment(
         allocation_id=allocation.allocation_id,
         device_ids=sorted(allocation.devices),
@@ -337,7 +344,8 @@ def _assignment_of(allocation: Allocation, *, changed_at_ms: int, deleted: bool 
 
 def _with_stage(allocation: Allocation, stage: State) -> Allocation:
     held = frozenset(allocation.devices if stage in {State.ACTIVE, State.ENDING} else ())
-    since_ms = allocation.delivery.handed_over_ms
+    # Store the handover time, because it may be derived from `reported`, which is cleared here.
+    handed_over_at_ms = allocation.delivery.handed_over_ms
     return replace(
         allocation,
         stage=stage,
@@ -345,7 +353,7 @@ def _with_stage(allocation: Allocation, stage: State) -> Allocation:
         reported=_NO_REPORTED_STATE,
         reason="",
         message="",
-        handed_over_at_ms=since_ms,
+        handed_over_at_ms=handed_over_at_ms,
     )
 
 
@@ -426,11 +434,13 @@ def _check_assignment(
     entries.check_owner(assignment.owner)
     if owners.get(assignment.booking_id, assignment.owner) != assignment.owner:
         raise _refuse("its booking is another customer's")
-    if known and (known.booking_id != assignment.booking_id or not _may_have(known, set(assignment.device_ids))):
+    if known and (
+        known.booking_id != assignment.booking_id or not _may_report_devices(known, set(assignment.device_ids))
+    ):
         raise _refuse("its spec has another booking or other devices")
 
 
-def _may_have(known: Allocation, device_ids: set[str]) -> bool:
+def _may_report_devices(known: Allocation, device_ids: set[str]) -> bool:
     """Return whether a node may report these devices for an allocation that the database knows.
 
     A restored database may have forgotten that a booking got other GPUs before it began. So other devices are accepted
@@ -449,7 +459,7 @@ def _adopt(assignment: messages.DeviceAssignment, node: Node, *, known: Allocati
         node_id=node.node_id,
         owner=assignment.owner,
         binding=assignment.binding,
-        vcpus=assignment.limits.cpu_millis // _MILLIS,
+        vcpus=assignment.limits.cpu_millis // _MILLIS_PER_VCPU,
         memory_bytes=assignment.limits.memory_bytes,
         starts_at_ms=assignment.starts_at_ms,
         ends_at_ms=assignment.ends_at_ms,
@@ -486,10 +496,10 @@ def _apply_status(allocation: Allocation, status: messages.AssignmentStatus, *, 
     if status.state == messages.ASSIGNMENT_STATE_DELETED:
         return replace(_with_stage(allocation, State.ENDED), reported=status.state)
     # After an upgrade the node takes a moment to record GPUs that the customer has had all along.
-    is_recording = (
+    is_recording_after_upgrade = (
         allocation.reported == _ACTIVE and status.state == messages.ASSIGNMENT_STATE_WAITING and not status.reason
     )
-    if is_recording or status.state not in messages.AssignmentState.values():
+    if is_recording_after_upgrade or status.state not in messages.AssignmentState.values():
         return allocation
     released = status.released_device_ids if status.state == messages.ASSIGNMENT_STATE_ENDING else ()
     return replace(
@@ -504,11 +514,12 @@ def _apply_status(allocation: Allocation, status: messages.AssignmentStatus, *, 
 def _follow_clock(allocation: Allocation, node: Node) -> Allocation:
     """End an allocation whose time is over, and update its assignment after a daemon upgrade or an extension."""
     if allocation.stage in {State.BOOKED, State.ACTIVE} and allocation.ends_at_ms <= node.now_ms:
-        allocation = _delete(allocation, changed_at_ms=(_changed_at_ms(allocation) or allocation.starts_at_ms) + 1)
+        earliest_timestamp_ms = (_changed_at_ms(allocation) or allocation.starts_at_ms) + 1
+        allocation = _delete(allocation, changed_at_ms=earliest_timestamp_ms)
     if allocation.entry is None or allocation.stage is State.ENDED:
         return allocation
     if allocation.is_plain_hold:
-        if node.room is None:
+        if node.room is None:  # the node still carries out no assignments, so it will not confirm an end either
             return allocation if allocation.stage is State.ACTIVE else _with_stage(allocation, State.ENDED)
         # The daemon was upgraded meanwhile, so turn the plain hold into a real assignment. The daemon leaves the
         # customer's processes alone, and cleans up after them.
@@ -527,13 +538,15 @@ def _follow_clock(allocation: Allocation, node: Node) -> Allocation:
     return allocation
 
 
-def _begin(allocation: Allocation, node: Node, holders: Mapping[str, Allocation], *, is_accounted: bool) -> Allocation:
+def _begin(
+    allocation: Allocation, node: Node, holders: Mapping[str, Allocation], *, is_reading_complete: bool
+) -> Allocation:
     """Give an allocation its assignment, or record what it waits for.
 
-    `holders` maps device ids to the allocations that hold them. `is_accounted` is `Reading.complete`.
+    `holders` maps device ids to the allocations that hold them.
     """
     reason = _obstacle(allocation, node)
-    knows_free_devices = is_accounted and _has_current_report(node)
+    knows_free_devices = is_reading_complete and _has_current_report(node)
     if not reason and not node.is_old and not knows_free_devices:
         reason = _NOT_REPORTED
     if reason:
@@ -588,7 +601,7 @@ def _unclean_message(allocation: Allocation, node: Node) -> str:
     )
 
 
-def _explain(allocation: Allocation, node: Node, holders: Mapping[str, Allocation]) -> Allocation:
+def _with_reason_and_risk(allocation: Allocation, node: Node, holders: Mapping[str, Allocation]) -> Allocation:
     """Update an allocation's `reason`, `message` and `risk`."""
     if allocation.stage is State.ENDED:
         return _with_undelivered_reason(replace(allocation, risk=""))
@@ -621,7 +634,7 @@ def _risk(allocation: Allocation, node: Node, obstacle: str, holders: Mapping[st
     fault_risk, is_lasting = "", False
     if found is not None:
         _, fault = found
-        fault_risk = DEVICE_MISSING if fault.reason in _MISSING else DEVICE_FAULT
+        fault_risk = DEVICE_MISSING if fault.reason in _MISSING_DEVICE_FAULTS else DEVICE_FAULT
         is_lasting = fault.reason in gpu_faults.LASTING
     if allocation.starts_at_ms > node.now_ms + RISK_AHEAD_MS:
         return fault_risk if is_lasting else ""

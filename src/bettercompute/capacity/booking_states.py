@@ -125,7 +125,8 @@ def state_of(allocations: Sequence[Allocation], *, now_ms: int) -> State:
         for allocation in allocations
         if allocation.replaced_by is None and allocation.stage is not State.ENDED
     ]
-    states = {part.state(now_ms) for part in counted if part.stage is not State.ENDING and part.ends_at_ms > now_ms}
+    not_over = [part for part in counted if part.stage is not State.ENDING and part.ends_at_ms > now_ms]
+    states = {part.state(now_ms) for part in not_over}
     if not states:
         return State.ENDING if counted else State.ENDED
     return states.pop() if len(states) == 1 else State.WAITING

@@ -197,19 +197,22 @@ class BookingOutcome:
     @property
     def text(self) -> str:
         """Return one line with the choice, or with the reasons and the next free time."""
-        demand, count = self.demand, self.fits + sum(len(hosts) for hosts in self.against.values())
+        demand = self.demand
+        count = self.fits + sum(len(hosts) for hosts in self.against.values())
         nodes = f"{count} node{'' if count == 1 else 's'}" + (f" in the site {demand.site}" if demand.site else "")
         commonest = sorted(self.against.items(), key=lambda item: (-len(item[1]), item[0]))
-        reasons = ", ".join(f"{reason} {len(hosts)}{self._example(reason, hosts)}" for reason, hosts in commonest)
+        reasons = ", ".join(f"{reason} {len(hosts)}{self._remark(reason, hosts)}" for reason, hosts in commonest)
         if reasons:
             reasons = f". {reasons}"
         if self.chosen:
-            first, more = self.chosen[0], f" and {demand.nodes - 1} more" if demand.nodes > 1 else ""
+            first = self.chosen[0]
+            more = f" and {demand.nodes - 1} more" if demand.nodes > 1 else ""
             doubtful = sum(pick.doubtful for pick in self.chosen)
             waits = f"; it may have to wait for {doubtful} of its GPUs to come clean" if doubtful else ""
             return f"goes to {first.node_id}{more} ({first.model}): fits on {self.fits} of {nodes}{reasons}{waits}"
         head = f"fits nowhere: {nodes}"
         if self.fits:
+            # If enough nodes fit and yet none was chosen, they differ in their model or their location.
             constraint = " with one model" if self.fits >= demand.nodes else ""
             constraint += " in one site and fabric" if constraint and not demand.may_split else ""
             head = f"needs {demand.nodes} nodes{constraint}, and fits on {self.fits} of {nodes}"
@@ -251,7 +254,7 @@ class BookingOutcome:
         for_customer = f"these GPUs are sold out{where} for that time{why}; {advice}"
         return refuse(Reason.NO_ROOM, self.text, for_customer=for_customer)
 
-    def _example(self, reason: str, hosts: Sequence[Host]) -> str:
+    def _remark(self, reason: str, hosts: Sequence[Host]) -> str:
         """Return a remark in brackets about the host that came nearest, if it would not fit at any time."""
         # `barred` says why the node may get nothing, such as `revoked` or `quarantined`.
         if reason == placement.LOCKED:
@@ -266,13 +269,14 @@ class BookingOutcome:
             return f" (the booking was made for {bound})"
         if reason not in (NO_DEVICES, NO_MEMORY, NO_VCPUS):
             return ""
-        amounts = [(self._most(reason, host), host) for host in hosts]
+        amounts = [(self._most_available(reason, host), host) for host in hosts]
         amount, host = max(amounts, key=lambda pair: (pair[0], bool(pair[1].devices)))
         if shortage := host.shortage():
             return f" ({host.node_id} lacks {shortage} for what was sold)"
         demand = self.demand
         if amount >= {NO_DEVICES: demand.gpus, NO_VCPUS: demand.vcpus, NO_MEMORY: demand.memory_bytes}[reason]:
             return ""
+        # Say why the host has too few GPUs: they are out of service, unseen by the driver, or divided into MIG parts.
         if reason == NO_DEVICES and (fault_remark := placement.off_sale(host)):
             return fault_remark
         if reason == NO_DEVICES and host.devices and not host.holders and not _cleanable(host):
@@ -285,11 +289,11 @@ class BookingOutcome:
             return f" ({host.node_id} has only MIG parts: ask for the model {host.devices[0].model})"
         return f" ({host.node_id} has at most {format_size(amount) if reason == NO_MEMORY else amount})"
 
-    def _most(self, reason: str, host: Host) -> int:
+    def _most_available(self, reason: str, host: Host) -> int:
         """Return how much of the resource that `reason` names a booking could get on a host without other bookings."""
         if reason == NO_DEVICES:
             return max((len(_bookable(host, model, self.demand)) for model in self.models), default=0)
-        vcpus, memory_bytes = _for_bookings(host)
+        vcpus, memory_bytes = _capacity_for_bookings(host)
         return max(memory_bytes if reason == NO_MEMORY else min(vcpus, host.processors), 0)
 
 
@@ -374,11 +378,11 @@ def choose(hosts: Iterable[Host], holds: Mapping[str, Sequence[Hold]], demand: B
     picks: dict[str, list[Pick]] = {}
     against: dict[str, list[Host]] = {}
     for host in _considered(visible, demand):
-        found = _fit(host, holds.get(host.node_id, ()), demand, models)
-        if isinstance(found, str):
-            against.setdefault(found, []).append(host)
+        picks_or_reason = _fit(host, holds.get(host.node_id, ()), demand, models)
+        if isinstance(picks_or_reason, str):
+            against.setdefault(picks_or_reason, []).append(host)
         else:
-            for pick in found:
+            for pick in picks_or_reason:
                 picks.setdefault(pick.model, []).append(pick)
     picks_per_model = [picks[model] for model in sorted(picks)]
     best = locations.choose_closest_nodes(
@@ -403,7 +407,7 @@ def suited(hosts: Iterable[Host], demand: BookingDemand, *, models: Sequence[str
     return [
         host
         for host in _considered(hosts, demand)
-        if not _why_unsuited(host, demand) and _models_on(host, demand, models)
+        if not _why_unsuited(host, demand) and _models_with_enough_gpus(host, demand, models)
     ]
 
 
@@ -423,20 +427,20 @@ def first_free(
     changes: defaultdict[object, Counter[int]] = defaultdict(Counter)
     for host in hosts:
         fabric = None if demand.may_split else locations.location_of(host.node_id, host.labels).fabric
-        for model in _models_on(host, demand, models):
+        for model in _models_with_enough_gpus(host, demand, models):
             free_node_deltas = changes[model, fabric]
             for start_ms, end_ms in _free_starts(host, holds.get(host.node_id, ()), demand, model, between_ms):
                 free_node_deltas[start_ms] += 1
                 free_node_deltas[end_ms] -= 1
-    found = []
+    earliest_starts_ms = []
     for free_node_deltas in changes.values():
         free_nodes = 0
         for at_ms in sorted(free_node_deltas):
             free_nodes += free_node_deltas[at_ms]
             if free_nodes >= demand.nodes:
-                found.append(at_ms)
+                earliest_starts_ms.append(at_ms)
                 break
-    return min(found, default=None)
+    return min(earliest_starts_ms, default=None)
 
 
 def held_until(host: Host, holds: Sequence[Hold], wanted: Hold) -> tuple[int, str]:
@@ -453,7 +457,7 @@ def held_until(host: Host, holds: Sequence[Hold], wanted: Hold) -> tuple[int, st
         host, holds, vcpus=wanted.vcpus, memory_bytes=wanted.memory_bytes
     ):
         limits.append((start_ms, reason))
-    vcpus, memory_bytes = _for_bookings(host)
+    vcpus, memory_bytes = _capacity_for_bookings(host)
     if (wanted.vcpus and wanted.vcpus > vcpus) or (wanted.memory_bytes and wanted.memory_bytes > memory_bytes):
         limits.append((wanted.starts_at_ms, NO_VCPUS if wanted.vcpus > vcpus else NO_MEMORY))
     until_ms, reason = min(limits)
@@ -524,7 +528,8 @@ def _why_binding_fails(host: Host, demand: BookingDemand) -> str:
 def _why_too_small(host: Host, demand: BookingDemand) -> str:
     """Return the reason if the host's instances leave too little memory or too few vCPUs."""
     # A host that has less memory or fewer vCPUs than it has sold gets no booking, even one that needs neither.
-    is_short, (vcpus, memory_bytes) = bool(host.shortage()), _for_bookings(host)
+    is_short = bool(host.shortage())
+    vcpus, memory_bytes = _capacity_for_bookings(host)
     if (demand.memory_bytes and demand.memory_bytes > memory_bytes) or (is_short and host.free.memory_bytes < 0):
         return NO_MEMORY
     if (demand.vcpus and demand.vcpus > min(vcpus, host.processors)) or (is_short and host.free.vcpus < 0):
@@ -532,7 +537,7 @@ def _why_too_small(host: Host, demand: BookingDemand) -> str:
     return ""
 
 
-def _for_bookings(host: Host) -> tuple[int, int]:
+def _capacity_for_bookings(host: Host) -> tuple[int, int]:
     """Return the vCPUs and the memory that the host's instances leave."""
     return host.free.vcpus + host.booked.vcpus, host.free.memory_bytes + host.booked.memory_bytes
 
@@ -553,7 +558,7 @@ def _bookable(host: Host, model: str, demand: BookingDemand) -> list[messages.Ho
     return [device for device in of_model if device.device_id not in taken] if taken else of_model
 
 
-def _models_on(host: Host, demand: BookingDemand, models: Sequence[str]) -> list[str]:
+def _models_with_enough_gpus(host: Host, demand: BookingDemand, models: Sequence[str]) -> list[str]:
     here = {device.model for device in host.devices}
     return [model for model in models if model in here and len(_bookable(host, model, demand)) >= demand.gpus]
 
@@ -611,7 +616,7 @@ def _unready_devices(host: Host) -> set[str]:
     # `is_overdue`: the booking has ended, but the node has not released the device yet.
     overdue = [device for device, holder in host.holders.items() if holder.is_overdue]
     unready = {device.device_id for device in host.devices if device.not_clean}
-    return unready | gpus.blocked(host.devices, overdue) if overdue else unready
+    return (unready | gpus.blocked(host.devices, overdue)) if overdue else unready
 
 
 def _times_short_of_capacity(
@@ -626,7 +631,7 @@ def _times_short_of_capacity(
         if hold.vcpus or hold.memory_bytes
         for at_ms, sign in ((hold.starts_at_ms, 1), (hold.ends_at_ms, -1))
     )
-    free_vcpus, free_bytes = _for_bookings(host)
+    free_vcpus, free_bytes = _capacity_for_bookings(host)
     for (at_ms, more_vcpus, more_bytes), (next_ms, _, _) in pairwise(changes):
         free_vcpus, free_bytes = free_vcpus - more_vcpus, free_bytes - more_bytes
         if at_ms < next_ms and memory_bytes and memory_bytes > free_bytes:

@@ -123,6 +123,7 @@ def diagnose_login_failure(port: SshPortState, console: str, *, user: str, ssh_s
     if port is SshPortState.OPEN:
         fix = "name the image's default user with --user, and let its cloud-init read the data source NoCloud"
         return Finding(FAILED, "key-refused", f"cloud-init has run, but {user} cannot log in with the SSH key: {fix}")
+    # Port 22 is silent, so only the console shows how far the boot has got.
     stuck = _STUCK.search(console)
     if not stuck and _CLOUD_INIT.search(console):
         problem = "cloud-init has run, but the guest does not answer its own host"
@@ -130,8 +131,8 @@ def diagnose_login_failure(port: SshPortState, console: str, *, user: str, ssh_s
         return Finding(FAILED, "no-guest-network", f"{problem}: {fix}")
     if not stuck and _LOGIN_PROMPT.search(console):
         return Finding(FAILED, "no-cloud-init", f"the guest has booted without its IP address, and {no_cloud_init}")
-    last = stuck[0] if stuck else console.strip().rpartition("\n")[2]
-    seen = f"its console says `{printable(last.strip())[:200]}`" if last else "its serial console is empty"
+    clue = stuck[0] if stuck else console.strip().rpartition("\n")[2]
+    seen = f"its console says `{printable(clue.strip())[:200]}`" if clue else "its serial console is empty"
     fix = "check the image's file and its --firmware, or give a slow guest more --memory or --step-timeout"
     return Finding(FAILED, "no-boot", f"the guest does not boot, and {seen}: {fix}")
 
@@ -147,7 +148,7 @@ def evaluate_guest_gpus(printed: str, *, count: int) -> Finding:
             fix = "it may not survive a reset, so power-cycle the host, and update the GPU's firmware"
             return Finding(FAILED, "gpu-not-answering", f"the GPU does not answer the guest: {fix}")
         numbers = [int(text, 16) for text in gpu.bars.split()]
-        bars = zip(numbers[0::3], numbers[1::3], strict=True)
+        bars = zip(numbers[0::3], numbers[1::3], strict=True)  # start and end; an unmapped BAR starts at 0
         if not any(start and end - start + 1 >= _BAR_BYTES_MIN for start, end in bars):
             fix = "turn on Above 4G Decoding in the host's firmware, and use an image with a current kernel"
             return Finding(FAILED, "gpu-bar-unmapped", f"the guest could not map the GPU's memory: {fix}")

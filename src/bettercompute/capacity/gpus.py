@@ -67,7 +67,7 @@ def offered(listed: Iterable[messages.HostDevice]) -> tuple[messages.HostDevice,
 
     A GPU that is divided by MIG is offered only as its parts, whatever the node says.
     """
-    usable = {
+    well_formed = {
         device.device_id: _with_current_name(device)
         for device in listed
         if _ID.fullmatch(device.device_id)
@@ -75,8 +75,8 @@ def offered(listed: Iterable[messages.HostDevice]) -> tuple[messages.HostDevice,
         and device.model.isprintable()
         and len(device.model) <= MODEL_CHARACTERS_MAX
     }
-    divided = {device.parent_id for device in usable.values()}
-    whole_or_parts = [device for device_id, device in usable.items() if device_id not in divided]
+    divided_gpu_ids = {device.parent_id for device in well_formed.values()}
+    whole_or_parts = [device for device_id, device in well_formed.items() if device_id not in divided_gpu_ids]
     whole_or_parts.sort(key=lambda device: (device.parent_id or device.device_id, device.device_id))
     return tuple(whole_or_parts[:MAX_DEVICES])
 
@@ -107,7 +107,7 @@ def with_disabled(
         if fault is not None and device.fault.reason not in gpu_faults.LASTING:
             copy = messages.HostDevice.FromString(device.SerializeToString())
             copy.fault.CopyFrom(fault)
-            copy.fault.usable = is_usable(device)
+            copy.fault.usable = is_usable(device)  # a customer who has the GPU can go on using it
             found.append(copy)
         else:
             found.append(device)
@@ -188,7 +188,7 @@ def find_matching_models(name: str, models: Collection[str]) -> list[str]:
         return exact
     # A known product name must match the model's own name. Any other name may also match one of the model's aliases.
     if gpu_models.is_known(name):
-        matching = [model for model in models if find_most_specific_name(model, [name])]
+        matching = [model for model in models if _matches_any(name, [model])]
     else:
         matching = [model for model in models if closest_name(model, [name])]
     exact_but_for_brand = [model for model in matching if _designation(name) in map(_designation, names_of(model))]
@@ -201,7 +201,8 @@ def closest_name(model: str, names: Iterable[str]) -> str | None:
     A more specific name wins: `3070 Ti` beats `GeForce RTX 3070`. Among equally specific names, one that matches the
     model's own name beats one that matches only an alias. After that, the name with the most words wins.
     """
-    aliases, own_names = names_of(model), (model, gpu_models.without_brackets(model))
+    aliases = names_of(model)
+    own_names = (model, gpu_models.without_brackets(model))
     designations = {name: _designation(name) for name in names if _matches_any(name, aliases)}
     # A name is less specific than another if its designation is a proper subset of the other's.
     most_specific = sorted(
@@ -227,7 +228,8 @@ def find_most_specific_name(model: str, names: Iterable[str]) -> str | None:
 
     Billing finds a GPU's price with this function, so a change here changes running bills.
     """
-    spellings, words = _spellings(model), {name: _WORD.findall(name.casefold()) for name in names}
+    spellings = _spellings(model)
+    words = {name: _WORD.findall(name.casefold()) for name in names}
     fitting = [name for name, name_words in words.items() if name_words and spellings.issuperset(name_words)]
     return max(sorted(fitting), key=lambda name: len(words[name]), default=None)
 

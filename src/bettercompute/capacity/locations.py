@@ -74,14 +74,15 @@ def choose_closest_nodes(
     in one site, or else in the fewest sites. For a repair, `kept` has the locations of the nodes that stay in the
     booking, and `replaced` the locations of the failed ones.
     """
-    present = (*kept, *replaced)
+    before_repair = (*kept, *replaced)
 
     def cost(nodes: Sequence[_Node], pool_size: int) -> tuple[int | str, ...]:
         """Return a key that sorts the best choice first. `pool_size` is how many nodes it was chosen from."""
         added = [node.location for node in nodes]
         sites, fabrics, racks = (len(set(map(level, (*kept, *added)))) for level in (_SITE, _FABRIC, _RACK))
         # A repair stays where most of the booking is, because the customer's files and networks are there.
-        in_other_site, in_other_fabric = _outside(_SITE, present, added), _outside(_FABRIC, present, added)
+        in_other_site = _count_outside(_SITE, before_repair, added)
+        in_other_fabric = _count_outside(_FABRIC, before_repair, added)
         unready, free_gpus_left, node_ids = zip(*(node.rank for node in nodes), strict=True)
         return (
             sites,
@@ -102,7 +103,7 @@ def choose_closest_nodes(
     levels: list[_Level] = [_FABRIC, _SITE, _anywhere] if may_split else [_FABRIC]
     for level in levels:
         pools = (pool for nodes in kinds for pool in _grouped(nodes, level).values() if len(pool) >= count)
-        options += [(_gathered(pool, count, kept), len(pool)) for pool in pools]
+        options += [(_best_of_pool(pool, count, kept), len(pool)) for pool in pools]
         if options:
             best, _ = min(options, key=lambda option: cost(*option))
             # Try the next wider level only if the booking would still span several fabrics.
@@ -117,7 +118,8 @@ def list_location_warnings(found: Collection[Location], *, names_fabrics: bool =
 
     `names_fabrics` adds the fabrics' names, which only the provider is shown.
     """
-    sites, fabrics = sorted({location.site for location in found}), sorted({location.fabric for location in found})
+    sites = sorted({location.site for location in found})
+    fabrics = sorted({location.fabric for location in found})
     if len(fabrics) < 2:
         return []
     if len(sites) > 1:
@@ -128,26 +130,26 @@ def list_location_warnings(found: Collection[Location], *, names_fabrics: bool =
     return [f"the booking's nodes are in {where}, so a job across them will be slow or may not run at all"]
 
 
-def _outside(level: _Level, locations: Iterable[Location], others: Iterable[Location]) -> int:
+def _count_outside(level: _Level, locations: Iterable[Location], others: Iterable[Location]) -> int:
     """Return how many of `locations` are in a site or fabric that none of `others` is in."""
     places = set(map(level, others))
     return sum(level(location) not in places for location in locations)
 
 
 def _anywhere(_: Location) -> None:
-    return None
+    return None  # the widest level: all nodes get the same key, and so form one group
 
 
-def _gathered(pool: Sequence[_Node], count: int, kept: Sequence[Location]) -> list[_Node]:
+def _best_of_pool(pool: Sequence[_Node], count: int, kept: Sequence[Location]) -> list[_Node]:
     """Return the best nodes of a pool that has enough, the best first."""
     for level in (_SITE, _FABRIC):
-        pool = _in_fewest(level, pool, count, kept)
+        pool = _from_fewest_groups(level, pool, count, kept)
     # An extra rack hurts the customer less than waiting for GPUs. So take the nodes with the fewest unready GPUs, and
     # minimize the racks only among the nodes that tie at the cutoff.
     unready_cutoff = sorted(map(_unready_count, pool))[count - 1]
     better = [node for node in pool if _unready_count(node) < unready_cutoff]
     equals = [node for node in pool if _unready_count(node) == unready_cutoff]
-    rest = _in_fewest(_RACK, equals, count - len(better), [*kept, *(node.location for node in better)])
+    rest = _from_fewest_groups(_RACK, equals, count - len(better), [*kept, *(node.location for node in better)])
     return sorted([*better, *rest], key=attrgetter("rank"))[:count]
 
 
@@ -156,7 +158,7 @@ def _unready_count(node: Candidate) -> int:
     return unready
 
 
-def _in_fewest(level: _Level, pool: Sequence[_Node], count: int, used: Iterable[Location]) -> list[_Node]:
+def _from_fewest_groups(level: _Level, pool: Sequence[_Node], count: int, used: Iterable[Location]) -> list[_Node]:
     """Return at least `count` nodes, from as few additional sites, fabrics or racks as possible.
 
     All nodes in the groups that `used` already occupies come first. Then whole groups are added, the largest first.
@@ -167,7 +169,7 @@ def _in_fewest(level: _Level, pool: Sequence[_Node], count: int, used: Iterable[
     for index, group in enumerate(largest_first):
         if (missing := count - len(found)) <= 0:
             break
-        if len(group) >= missing:
+        if len(group) >= missing:  # one more group will do, so take the one that fits most tightly
             enough = (candidate for candidate in largest_first[index:] if len(candidate) >= missing)
             return found + min(enough, key=lambda candidate: _tightness(candidate, missing))
         found += group

@@ -43,7 +43,7 @@ class Sold:
         """Return words such as `2 instances (db, shop) of acme`."""
         more = ", ..." if self.count > len(self.names) else ""
         names = f" ({', '.join(self.names)}{more})" if self.names else ""
-        owners = f" of {_first(self.owners)}" if self.owners else ""
+        owners = f" of {_list_first_names(self.owners)}" if self.owners else ""
         return f"{self.count:,} {noun}{'' if self.count == 1 else 's'}{names}{owners}"
 
 
@@ -92,7 +92,7 @@ class Occupancy:
         has = f"its node {self.host} has instances or bookings:" if self.host else "it has"
         clauses = (
             (self.rented, f"it is rented to {self.tenant or 'a tenant'}"),
-            (self.is_hosting, f"{has} {' and '.join(_sold(self.instances, self.bookings))}"),
+            (self.is_hosting, f"{has} {' and '.join(_describe_sold(self.instances, self.bookings))}"),
             (self.system and not (self.rented or self.is_hosting), self.system),
             (self.enabled and not self.is_hosting, "it is enabled as a host"),
             (self.unconfirmed, "its use is unknown since a restore"),
@@ -106,7 +106,7 @@ def summarize(by_name: Mapping[str, Occupancy]) -> str:
     if not occupied:
         return ""
     occupancies = occupied.values()
-    parts = _sold(
+    parts = _describe_sold(
         Sold.total([occupancy.instances for occupancy in occupancies]),
         Sold.total([occupancy.bookings for occupancy in occupancies]),
     )
@@ -114,13 +114,15 @@ def summarize(by_name: Mapping[str, Occupancy]) -> str:
         parts.append(Sold(count=len(rented), owners=tuple(set(rented) - {""})).describe("rented machine"))
     if unconfirmed := sum(occupancy.unconfirmed for occupancy in occupancies):
         parts.append(f"{Sold(count=unconfirmed).describe('machine')} whose use is unknown since a restore")
-    return f"{'; '.join(parts)} (on {_first(occupied, rest=f'{len(occupied) - NAMED_MAX:,} more')})"
+    node_names = _list_first_names(occupied, rest=f"{len(occupied) - NAMED_MAX:,} more")
+    return f"{'; '.join(parts)} (on {node_names})"
 
 
-def _sold(instances: Sold, bookings: Sold) -> list[str]:
+def _describe_sold(instances: Sold, bookings: Sold) -> list[str]:
     return [sold.describe(noun) for sold, noun in ((instances, "instance"), (bookings, "booking")) if sold.count]
 
 
-def _first(names: Iterable[str], *, rest: str = "others") -> str:
+def _list_first_names(names: Iterable[str], *, rest: str = "others") -> str:
+    """Return the first names in alphabetical order, such as `a, b, c and others`. `rest` is used if there are more."""
     first = heapq.nsmallest(NAMED_MAX + 1, names)
     return ", ".join(first[:NAMED_MAX]) + (f" and {rest}" if first[NAMED_MAX:] else "")

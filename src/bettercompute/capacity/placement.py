@@ -188,7 +188,8 @@ class Demand:
         """Return how many members of its spread group a host has, and how many preferences it misses."""
         missed = (not meets(host, self.preferred)) + emulators.lacks_machine(host.room.emulator, self.machine_type)
         # `spread.taken` has the host id of each member of the spread group.
-        return self.spread.taken.count(host.node_id) if self.spread else 0, missed
+        group_members = self.spread.taken.count(host.node_id) if self.spread else 0
+        return group_members, missed
 
     @property
     def emulator_bytes(self) -> int:
@@ -303,12 +304,13 @@ class Outcome:
         return refuse(Reason.NO_ROOM, self.text)
 
     def _remark(self, reason: str, hosts: Sequence[Host]) -> str:
+        """Return a remark in brackets about the host that came nearest, for `no-devices` by its free GPUs."""
         if reason != NO_DEVICES:
-            return _example(reason, hosts, self.demand)
+            return _reason_remark(reason, hosts, self.demand)
         amounts = [(max(map(len, _free_gpus(host, self.models)), default=0), host) for host in hosts]
         amount, host = max(amounts, key=lambda pair: (pair[0], bool(pair[1].devices)))
         if host.lacking_devices:
-            return _example(reason, [host], self.demand)
+            return _reason_remark(reason, [host], self.demand)
         if host.is_old:
             return f" (the bcd of {host.node_id} passes no GPUs through: upgrade it)"
         if amount >= self.demand.gpus:
@@ -317,7 +319,8 @@ class Outcome:
             f"{host.node_id} has {amount} whole GPU{'' if amount == 1 else 's'} free, clean and not booked for later"
         )
         why = next((printable(device.no_passthrough) for device in host.devices if device.no_passthrough), "")
-        return f" ({free_text}{why and f'; {why}'}){off_sale(host)}"
+        why_not_passable = f"; {why}" if why else ""
+        return f" ({free_text}{why_not_passable}){off_sale(host)}"
 
 
 def demand_of(entry: messages.InstanceSpec) -> Demand:
@@ -354,8 +357,8 @@ def demand_of(entry: messages.InstanceSpec) -> Demand:
 def share_of(entry: messages.InstanceSpec) -> Share:
     """Return what an instance spec takes of its host. A host may have written the spec, so every number is bounded."""
     placement = entry.placement
-    share = _plain_share(demand_of(entry))
-    is_bound = share.huge_bytes > 0 and placement.HasField("numa_node")
+    share = _unpinned_share(demand_of(entry))
+    is_numa_bound = share.huge_bytes > 0 and placement.HasField("numa_node")
     return Share(
         vcpus=min(share.vcpus, _INTEGER_MAX),
         memory_bytes=min(share.memory_bytes, SIZE_BYTES_MAX),
@@ -363,14 +366,14 @@ def share_of(entry: messages.InstanceSpec) -> Share:
         cpus=parse_cpus(placement.cpus),
         huge_bytes=min(share.huge_bytes, SIZE_BYTES_MAX),
         huge_page_bytes=min(placement.huge_page_bytes, SIZE_BYTES_MAX),
-        numa_node=min(placement.numa_node, _INTEGER_MAX) if is_bound else None,
+        numa_node=min(placement.numa_node, _INTEGER_MAX) if is_numa_bound else None,
     )
 
 
 def choose(hosts: Iterable[Host], demand: Demand) -> Outcome:
     """Judge every host within the caller's scope. Raises BAD_REQUEST for a model of GPU that none of them has."""
     visible = [host for host in hosts if meets(host, demand.scope)] if demand.scope else list(hosts)
-    models = _models(visible, demand)
+    models = _matching_gpu_models(visible, demand)
     fits: list[Fit] = []
     against: dict[str, list[Host]] = {}
     for host in visible:
@@ -388,7 +391,7 @@ def choose(hosts: Iterable[Host], demand: Demand) -> Outcome:
 def fits_on_any_host(hosts: Sequence[Host], demand: Demand) -> bool:
     """Return whether any of these hosts has the capacity. Unlike `choose`, it stops at the first that does."""
     try:
-        models = _models(hosts, demand)
+        models = _matching_gpu_models(hosts, demand)
     except Refused:  # none has that model of GPU
         return False
     return any(isinstance(fit(host, demand, models), Fit) for host in hosts)
@@ -399,7 +402,7 @@ def fit(host: Host, demand: Demand, models: Sequence[str] = ()) -> Fit | str:
 
     `models` are the GPU models that the instance may get.
     """
-    found = _fit_alone(_as_returned(host, demand.awaits_since_ms), demand, models)
+    found = _fit_without_preferences(_as_if_back_online(host, demand.awaits_since_ms), demand, models)
     if isinstance(found, str) or not (demand.spread or demand.preferred or demand.machine_type):
         return found
     if demand.spread and not demand.spread.soft and host.node_id in demand.spread.taken:
@@ -407,11 +410,11 @@ def fit(host: Host, demand: Demand, models: Sequence[str] = ()) -> Fit | str:
     return found._replace(drawbacks=demand.drawbacks(host))
 
 
-def _as_returned(host: Host, since_ms: int | None) -> Host:
+def _as_if_back_online(host: Host, since_ms: int | None) -> Host:
     """If a host is only reconnecting or restarting its bcd, return it as it will be once it is back."""
     if since_ms is None:
         return host
-    was_offline_before = (host.away_since_ms or since_ms) < since_ms
+    was_offline_before = (host.away_since_ms or since_ms) < since_ms  # false for a host that is online
     # `is_lost`: an admin has declared the host destroyed.
     if host.is_lost or was_offline_before or not host.room.runtimes:
         return host
@@ -425,7 +428,7 @@ def _as_returned(host: Host, since_ms: int | None) -> Host:
     return replace(host, room=capacity, away_since_ms=None, is_reported=True)
 
 
-def _fit_alone(host: Host, demand: Demand, models: Sequence[str]) -> Fit | str:
+def _fit_without_preferences(host: Host, demand: Demand, models: Sequence[str]) -> Fit | str:
     """Like `fit`, but without regard to the spread group and to preferences."""
     if demand.is_test and demand.node_id == host.node_id:
         host = replace(host, enabled=True)
@@ -456,6 +459,7 @@ def _fit_with_gpus(host: Host, demand: Demand, models: Sequence[str]) -> Fit | s
 
 
 def _fit_share(host: Host, demand: Demand) -> Fit | str:
+    """Return the fit of an instance's memory, vCPUs and disk on a host, or the reason why one of them is short."""
     free = host.free
     if free.memory_bytes < demand.emulator_bytes + (0 if demand.huge_pages else demand.memory_bytes):
         return NO_MEMORY
@@ -486,7 +490,7 @@ def _fit_share(host: Host, demand: Demand) -> Fit | str:
 
 def _has_real_memory(host: Host, demand: Demand, share: Share) -> bool:
     """Return whether a host with a memory ratio above 1 can give an instance what it would sell to it."""
-    if host.sold.memory_bytes + share.memory_bytes <= host.ram_bytes:
+    if host.sold.memory_bytes + share.memory_bytes <= host.ram_bytes:  # nothing is overcommitted yet
         return True
     needed_bytes = demand.incoming_memory_bytes
     if not host.has_enough_ram_and_swap or share.memory_bytes > host.ram_bytes:
@@ -502,7 +506,7 @@ def refit(host: Host, held: Share, demand: Demand, before: Demand | None = None)
     An instance that does not grow is not refused for its host's state or capacity. One that keeps its vCPUs and
     memory keeps its CPUs and pages, because its guest may be running. `before` is its demand until now.
     """
-    full_share = _plain_share(demand)
+    full_share = _unpinned_share(demand)
     spared_bytes = _spared_overhead_bytes(held, demand, before)
     wanted = replace(full_share, memory_bytes=full_share.memory_bytes - spared_bytes)
     # `fit` asks for the full overhead, so the spared part is credited to the host.
@@ -535,7 +539,7 @@ def _spared_overhead_bytes(held: Share, demand: Demand, before: Demand | None) -
     """
     if before is None or demand.vcpus > before.vcpus or demand.memory_bytes > before.memory_bytes:
         return 0
-    full_bytes = min(_plain_share(demand).memory_bytes, _plain_share(before).memory_bytes)
+    full_bytes = min(_unpinned_share(demand).memory_bytes, _unpinned_share(before).memory_bytes)
     return max(full_bytes - held.memory_bytes, 0)
 
 
@@ -562,7 +566,7 @@ def _resize_refusal(reason: str, host: Host, demand: Demand) -> Refused:
         fix = "ask for less, or free some capacity there"
     else:
         fix = f"wait until `better-compute capacity show {host.node_id}` gives no reason against it"
-    example = _example(reason, [host], demand, "for it")
+    example = _reason_remark(reason, [host], demand, free_word="for it")
     return refuse(Reason.NO_ROOM, f"the instance does not fit on its host {host.node_id}: {reason}{example}; {fix}")
 
 
@@ -606,7 +610,8 @@ def off_sale(host: Host) -> str:
     faults = {
         device.parent_id or device.device_id: device.fault.reason for device in host.devices if device.HasField("fault")
     }
-    count, reasons = len(faults), printable(", ".join(sorted(set(faults.values()))))[:100]
+    count = len(faults)
+    reasons = printable(", ".join(sorted(set(faults.values()))))[:100]
     return f" ({host.node_id} has {count} GPU{'s' * (count > 1)} out of service: {reasons})" if faults else ""
 
 
@@ -635,7 +640,7 @@ def why_unavailable(host: Host) -> str:
     return ""
 
 
-def _models(hosts: Sequence[Host], demand: Demand) -> list[str]:
+def _matching_gpu_models(hosts: Sequence[Host], demand: Demand) -> list[str]:
     if not demand.gpus:
         return []
     devices = [device for host in hosts for device in host.devices]
@@ -662,6 +667,7 @@ def _free_gpus(host: Host, models: Sequence[str]) -> list[list[messages.HostDevi
 
 
 def _why_unsuited(host: Host, demand: Demand) -> str:
+    """Return the first reason against an available host that has nothing to do with its free capacity. Empty: none."""
     # A host with GPUs first sends a report with only its GPUs, and adds its runtimes once it has examined its VMs.
     if not (host.is_reported and host.room.runtimes) and host.labels.get(RUNTIME_LABEL):
         return NOT_REPORTED
@@ -676,11 +682,11 @@ def _why_unsuited(host: Host, demand: Demand) -> str:
         return NOT_REPORTED if missing_requirement.reason == lacks.NOT_EXAMINED else UNFIT
     if insufficient_cpu_level(host, demand):
         return CPU_LEVEL
-    names = demand.capabilities
+    needed_capabilities = demand.capabilities
     if demand.dedicated or demand.huge_pages or host.terms.vcpu_factor == 1:
-        names = (*names, capabilities.INSTANCE_PLACEMENT)
+        needed_capabilities = (*needed_capabilities, capabilities.INSTANCE_PLACEMENT)
     excluded_reason = next((reason for reason, node_ids in demand.only if host.node_id not in node_ids), "")
-    if reason := missing_capability(host, names):
+    if reason := missing_capability(host, needed_capabilities):
         return reason
     if not meets(host, demand.network):
         return NETWORK
@@ -699,7 +705,7 @@ def missing_capability(host: Host, names: Iterable[str]) -> str:
     return ""
 
 
-def _plain_share(demand: Demand) -> Share:
+def _unpinned_share(demand: Demand) -> Share:
     """Return the sizes of a demand's share, without specific CPUs or a page size."""
     huge_bytes = demand.memory_bytes if demand.huge_pages else 0
     return Share(
@@ -715,11 +721,11 @@ def _huge_page_options(host: Host, memory_bytes: int) -> dict[int | None, int]:
 
     A guest with CPUs of its own is bound to one NUMA node. For any other, the only key is None.
     """
-    anywhere = host.free_huge_bytes()
+    free_on_whole_host = host.free_huge_bytes()
     page_size_by_numa: dict[int | None, int] = {}
     for numa_node in _numa_choices(host):
         for page_bytes, free_bytes in sorted(host.free_huge_bytes(numa_node).items()):
-            if min(free_bytes, anywhere[page_bytes]) >= memory_bytes and memory_bytes % page_bytes == 0:
+            if min(free_bytes, free_on_whole_host[page_bytes]) >= memory_bytes and memory_bytes % page_bytes == 0:
                 page_size_by_numa[numa_node] = page_bytes
     return page_size_by_numa
 
@@ -730,8 +736,8 @@ def _numa_choices(host: Host) -> list[int | None]:
 
 def _share_on(host: Host, demand: Demand, page_size_by_numa: Mapping[int | None, int]) -> Share | None:
     """Return the share with its CPUs and huge pages. None: no NUMA node has both enough pages and CPUs."""
-    share = _plain_share(demand)
-    if host.terms.vcpu_factor > 1:
+    share = _unpinned_share(demand)
+    if host.terms.vcpu_factor > 1:  # the CPUs are shared, so none is pinned and no NUMA node is chosen
         return replace(share, huge_page_bytes=page_size_by_numa[None]) if page_size_by_numa else share
     # The fullest NUMA node first, so that the capacity for a large guest is not fragmented.
     free_cpus = sorted(host.free_cpus().items(), key=lambda item: (len(item[1]), item[0]))
@@ -758,7 +764,7 @@ def _free_vcpus(host: Host, demand: Demand) -> int:
     return min(host.free.vcpus, host.processors)
 
 
-def _example(reason: str, hosts: Sequence[Host], demand: Demand, free_word: str = "free") -> str:
+def _reason_remark(reason: str, hosts: Sequence[Host], demand: Demand, free_word: str = "free") -> str:
     """Return a remark in brackets about the host that came nearest. Empty: the reason says it all."""
     if reason == LOCKED:
         return f" ({hosts[0].node_id} is {hosts[0].barred})"
@@ -791,7 +797,7 @@ def _example(reason: str, hosts: Sequence[Host], demand: Demand, free_word: str 
 
 def _capacity_remark(reason: str, hosts: Sequence[Host], demand: Demand, *, free_word: str) -> str:
     """Return a remark about the host with the most unsold memory, vCPUs or disk, which it calls `free_word`."""
-    amount, host = max(((_usable(reason, host, demand), host) for host in hosts), key=lambda pair: pair[0])
+    amount, host = max(((_usable_amount(reason, host, demand), host) for host in hosts), key=lambda pair: pair[0])
     if shortage := host.shortage():
         return f" ({host.node_id} lacks {shortage} for the instances that it has)"
     if reason == NO_VCPUS:
@@ -810,13 +816,15 @@ def _vcpus_remark(host: Host, demand: Demand, *, vcpus: int, free_word: str) -> 
         return f" ({host.node_id} shares its CPUs: dedicated ones need --vcpu-factor 1)"
     if demand.vcpus > host.processors:
         return f" ({host.node_id} has {host.processors} CPUs, and no guest may have more)"
-    beside = " beside its huge pages" if demand.huge_pages and vcpus >= demand.vcpus else ""
-    return f" ({host.node_id} has {'too few' if beside else vcpus} {free_word}{beside})"
+    if demand.huge_pages and vcpus >= demand.vcpus:  # it has enough, but not on a NUMA node that has the pages
+        return f" ({host.node_id} has too few {free_word} beside its huge pages)"
+    return f" ({host.node_id} has {vcpus} {free_word})"
 
 
 def _memory_details(host: Host, demand: Demand, *, usable_bytes: int) -> str:
     """Return what else limits the host's unsold memory: huge pages, the emulator and bookings."""
-    text, emulator = "", format_size(demand.emulator_bytes)
+    text = ""
+    emulator = format_size(demand.emulator_bytes)
     if demand.huge_pages:
         text += " in huge pages"
         if usable_bytes >= demand.memory_bytes:
@@ -854,7 +862,7 @@ def _memory_remark(host: Host, demand: Demand) -> str:
     return f" ({text}; the instance needs {format_size(demand.incoming_memory_bytes)})"
 
 
-def _usable(reason: str, host: Host, demand: Demand) -> int:
+def _usable_amount(reason: str, host: Host, demand: Demand) -> int:
     """Return the host's usable amount of the resource that `reason` refers to."""
     if reason == NO_VCPUS:
         return _free_vcpus(host, demand)

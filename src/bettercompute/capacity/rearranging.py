@@ -71,7 +71,8 @@ def _move(
     must_move: Callable[[Hold], bool],
 ) -> Moves:
     """Reassign GPUs in the order of start times. No booking moves only to free GPUs for another move."""
-    holds, moves = {other.allocation_id: other.hold for other in slots}, Moves()
+    holds = {other.allocation_id: other.hold for other in slots}
+    moves = Moves()
     for slot in sorted(slots, key=lambda other: (other.hold.starts_at_ms, other.allocation_id)):
         if not (slot.is_movable and must_move(slot.hold)):
             continue

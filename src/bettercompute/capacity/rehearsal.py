@@ -74,7 +74,8 @@ class Rehearsal:
 
 def _with_instance(host: Host, fit: Fit, demand: Demand) -> Host:
     """Return the host as it would be with the instance on it."""
-    share, (vcpus, memory_bytes, disk_bytes) = fit.share, host.sold
+    share = fit.share
+    vcpus, memory_bytes, disk_bytes = host.sold
     huge = Counter(host.taken_huge_bytes) + Counter({(share.huge_page_bytes, share.numa_node): share.huge_bytes})
     # `incoming_*` is the disk space and memory that arriving instances will take, but do not use yet.
     return replace(

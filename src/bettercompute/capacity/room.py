@@ -213,8 +213,8 @@ class Host:
         capacity, terms, sold = self.room, self.terms, self.sold
         self.processors = sum([len(parse_cpus(numa.cpus)) for numa in capacity.processors])
         vcpus = self.processors * terms.vcpu_factor
-        reserved_bytes = sum([pages.size_bytes * pages.count for pages in capacity.huge_pages])
-        self.ram_bytes = min(max(capacity.memory_bytes - reserved_bytes - terms.keep_memory_bytes, 0), SIZE_BYTES_MAX)
+        huge_bytes = sum([pages.size_bytes * pages.count for pages in capacity.huge_pages])
+        self.ram_bytes = min(max(capacity.memory_bytes - huge_bytes - terms.keep_memory_bytes, 0), SIZE_BYTES_MAX)
         if terms.memory_factor > 1 and self.is_overcommitted:
             memory_bytes = min(round(self.ram_bytes * terms.memory_factor), SIZE_BYTES_MAX)
         else:
@@ -341,11 +341,14 @@ class Host:
 
     def lost_cpus(self) -> frozenset[int]:
         """Return the dedicated CPUs of instances that the host does not have."""
-        return self.taken_cpus and self.taken_cpus.difference(*(parse_cpus(numa.cpus) for numa in self.room.processors))
+        if not self.taken_cpus:
+            return frozenset()
+        return self.taken_cpus.difference(*(parse_cpus(numa.cpus) for numa in self.room.processors))
 
     def shortage(self) -> str:
         """Return what was sold and is not there, such as `2 GiB of memory`. Empty: nothing."""
-        devices, lacking = self.lacking_devices, self._missing_capacity()
+        devices = self.lacking_devices
+        lacking = self._missing_capacity()
         if not devices:
             return lacking
         more = f" and {len(devices) - _DEVICES_SHOWN_MAX} more" if len(devices) > _DEVICES_SHOWN_MAX else ""
@@ -356,7 +359,8 @@ class Host:
         # A host that offers neither a VM runtime nor GPU assignments has reported no capacity to compare with.
         if not self.room.runtimes and not self.room.takes_assignments:
             return ""
-        free, lost = self.free, self.lost_cpus()
+        free = self.free
+        lost = self.lost_cpus()
         if min(free) >= 0 and not lost and not self.taken_huge_bytes:
             return ""
         lacking = (
@@ -432,7 +436,7 @@ def _check_not_oversold(before: Host, after: Host) -> None:
     )
     if oversells_vcpus:
         sold = before.sold.vcpus + before.booked.vcpus
-        ratio_min = -(-sold // before.processors)
+        ratio_min = -(-sold // before.processors)  # rounded up
         problem = f"{holders} on {node_id} have {sold} vCPUs on its {before.processors} CPUs"
         raise conflict(
             Code.IN_USE, problem, f"choose a vCPU overcommit ratio of {ratio_min} or more, or delete some first"
@@ -447,7 +451,7 @@ def _check_not_oversold(before: Host, after: Host) -> None:
         ratio = math.ceil(100 * before.sold.memory_bytes / max(after.ram_bytes, 1)) / 100
         higher = f"choose a --memory-factor of {ratio:g} or more, " if ratio <= MEMORY_FACTOR_MAX else ""
         raise conflict(Code.IN_USE, problem, f"{higher}keep less, or migrate some away first")
-    if oversells_memory or oversells_disk:
+    if oversells_memory or oversells_disk:  # without overcommit, the cause is a reserve that is too large
         if oversells_memory:
             what = "memory"
             sold = before.total.memory_bytes - before.free.memory_bytes
@@ -485,6 +489,7 @@ def _check_overcommit(before: Host, after: Host) -> None:
         if after.room.runtimes and not after.is_overcommitted:
             raise conflict(Code.HOST_UNSUITABLE, f"{problem} its bcd is too old or has no libvirt", "upgrade it")
     needed_bytes, swap_bytes = after.swap_needed_bytes, after.room.memory.swap_bytes
+    # A host that was already short of swap is refused only if the new terms need more of it.
     if after.room.HasField("memory") and needed_bytes > max(swap_bytes, before.swap_needed_bytes):
         problem = f"{node_id} would need {format_size(needed_bytes)} of swap, and has {format_size(swap_bytes)}"
         raise conflict(Code.HOST_UNSUITABLE, problem, "add swap first, or choose a lower --memory-factor")

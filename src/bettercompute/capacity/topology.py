@@ -48,9 +48,8 @@ def passable(free: _Devices, *, among: _Devices) -> list[messages.HostDevice]:
     A guest gets a whole IOMMU group, so all of the group must be free. `among` lists all devices of the host.
     """
     usable = [device for device in free if not device.no_passthrough]
-    unusable_by_group = Counter(device.iommu_group for device in among) - Counter(
-        device.iommu_group for device in usable
-    )
+    group_sizes = Counter(device.iommu_group for device in among)
+    unusable_by_group = group_sizes - Counter(device.iommu_group for device in usable)
     return [device for device in usable if not (device.iommu_group and unusable_by_group[device.iommu_group])]
 
 
@@ -74,9 +73,10 @@ def whole_groups(free: _Devices, count: int) -> tuple[messages.HostDevice, ...] 
 
 def _fewest_bundles(pool: _Devices, count: int) -> list[messages.HostDevice]:
     """Choose `count` devices: from the smallest bundle that has all the missing ones, else the largest, and repeat."""
-    bundles, chosen = _grouped(pool, _bundle), list[messages.HostDevice]()
-    if len(bundles) == len(pool):
+    bundles = _grouped(pool, _bundle)
+    if len(bundles) == len(pool):  # no two devices are linked
         return list(pool[:count])
+    chosen: list[messages.HostDevice] = []
     while missing := count - len(chosen):
         large_enough = [bundle for bundle in bundles if len(bundle) >= missing]
         taken = min(large_enough, key=len) if large_enough else max(bundles, key=len)

@@ -25,8 +25,12 @@ _MODELS: Final = {
 
 def of_flags(flags: Collection[str]) -> int:
     """Return the level of a CPU with these flags."""
-    # `added` is what the level above `level` adds, so the CPU stops at the first set that it does not fully have.
-    return next((level for level, added in enumerate(_FLAGS, start=1) if not added.issubset(flags)), len(_FLAGS) + 1)
+    level = 1
+    for next_level_flags in _FLAGS:
+        if not next_level_flags.issubset(flags):
+            break
+        level += 1
+    return level
 
 
 def of_model(name: str) -> int:

@@ -15,11 +15,11 @@ from bettercompute.cli.ca_file import chosen_ca_file
 __all__ = ["inventory"]
 
 # The settings of ssh belong to this group and not to `all`, which also has the hosts of the user's other inventories.
-_FLEET: Final = "better_compute"
+_FLEET_GROUP: Final = "better_compute"
 # A node with one of these ids is renamed. Otherwise it would get the tasks that a play delegates to localhost,
 # or clash with one of Ansible's built-in groups.
 _RESERVED: Final = frozenset({"localhost", "127.0.0.1", "all", "ungrouped"})
-_NOT_IN_A_GROUP: Final = re.compile(r"[^A-Za-z0-9_]")
+_INVALID_IN_GROUP_NAME: Final = re.compile(r"[^A-Za-z0-9_]")
 
 
 def inventory(nodes: Iterable[Mapping[str, Any]], *, api: str | None) -> dict[str, Any]:
@@ -28,21 +28,21 @@ def inventory(nodes: Iterable[Mapping[str, Any]], *, api: str | None) -> dict[st
     # The hosts of each group, as an ordered set.
     members: dict[str, dict[str, None]] = defaultdict(dict)
     # The `key=value` pairs behind each group. There are several if they differ only in characters that become `_`.
-    meanings: dict[str, set[str]] = defaultdict(set)
+    pairs_by_group: dict[str, set[str]] = defaultdict(set)
     for node in nodes:
         # No node id has an underscore, so the suffixed name cannot collide.
         name = node["node_id"] + ("_node" if node["node_id"] in _RESERVED else "")
         hosts[name] = _variables(node)
-        for group, meaning in _groups(node):
+        for group, pair in _groups(node):
             members[group][name] = None
-            meanings[group].add(meaning)
-    for group, meant in sorted(meanings.items()):
-        if len(meant) > 1:
-            output.note(f"the group {group} mixes {' and '.join(sorted(meant))}: rename one to tell them apart")
+            pairs_by_group[group].add(pair)
+    for group, pairs in sorted(pairs_by_group.items()):
+        if len(pairs) > 1:
+            output.note(f"the group {group} mixes {' and '.join(sorted(pairs))}: rename one to tell them apart")
     return {
-        _FLEET: {"hosts": list(hosts), "vars": _as_text(_connection(api))},
+        _FLEET_GROUP: {"hosts": list(hosts), "vars": _marked_unsafe(_connection(api))},
         **{group: {"hosts": list(names)} for group, names in sorted(members.items())},
-        "_meta": {"hostvars": _as_text(hosts)},
+        "_meta": {"hostvars": _marked_unsafe(hosts)},
     }
 
 
@@ -51,7 +51,7 @@ def _groups(node: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     named = [(f"{field}_{node[field]}", f"{field}={node[field]}") for field in ("site", "role", "state")]
     for key, value in _labels(node).items():
         named.append((f"label_{key}_{value}" if value else f"label_{key}", f"{key}={value}"))
-    return ((_NOT_IN_A_GROUP.sub("_", name), meaning) for name, meaning in named)
+    return ((_INVALID_IN_GROUP_NAME.sub("_", name), pair) for name, pair in named)
 
 
 def _labels(node: Mapping[str, Any]) -> dict[str, str]:
@@ -73,11 +73,11 @@ def _connection(api: str | None) -> dict[str, str]:
     return {"ansible_connection": "ssh", "ansible_ssh_common_args": shlex.join(options)}
 
 
-def _as_text(value: Any) -> Any:
+def _marked_unsafe(value: Any) -> Any:
     """Mark strings so that Ansible does not evaluate them as Jinja templates.
 
     A node chooses its own host name, and a template in that name could run programs on the operator's machine.
     """
     if isinstance(value, Mapping):
-        return {key: _as_text(item) for key, item in value.items()}
+        return {key: _marked_unsafe(item) for key, item in value.items()}
     return {"__ansible_unsafe": value} if isinstance(value, str) and "{" in value else value

@@ -73,7 +73,7 @@ def create(
     else:
         output.console.print(token["token"], markup=False)
         end = dated(token["expires_at"]) or "it is revoked"
-        output.note(f"{token['name']}, {token['role']}, {_login(token)}, {_scope(token)}, until {end}")
+        output.note(f"{token['name']}, {token['role']}, {_login(token)}, {_describe_scope(token)}, until {end}")
 
 
 @app.command("list")
@@ -97,7 +97,7 @@ def list_tokens(api: Api = None, json: Json = False, wide: Wide = False) -> None
             (
                 token.get("actor", token["name"]),
                 token["role"],
-                _scope(token),
+                _describe_scope(token),
                 token["created_by"],
                 output.cell(token["expires_at"]),
                 output.cell(token["revoked_at"]),
@@ -121,6 +121,7 @@ def revoke(
     json: Json = False,
 ) -> None:
     """Revoke an API token, with its queued work and unused join tokens. Its tunnels end and its rollouts pause."""
+    # With `report`, the API answers with what the revocation has cancelled and paused.
     query = {"report": "true", "keep_work": str(keep_work).lower()}
     revoked = output.run(lambda: ApiClient.from_environment(api).delete(path_of("api-tokens", name), **query))
     if json:
@@ -176,7 +177,7 @@ def _login(token: dict[str, object]) -> str:
     return f"login {token.get('login') or 'none'}"
 
 
-def _scope(token: dict[str, object]) -> str:
+def _describe_scope(token: dict[str, object]) -> str:
     if token.get("owner") is not None:
         return f"{'self-service' if token.get('self_service') else 'the instances'} of {token['owner']}"
     if (prefix := token.get("customer_prefix")) is not None:

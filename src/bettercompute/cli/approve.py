@@ -44,13 +44,16 @@ def approve(
     """Show what a batch of destructive commands would do, and sign it with your approver key."""
     client = output.run(lambda: ApiClient.from_environment(api))
     if batch is None:
-        _list(client, json=json)
+        _list_waiting_batches(client, json=json)
         return
     if refuse:
         if not reason:
             output.fail("--refuse needs --why: the person who asked for the run will see it", code=output.EXIT_USAGE)
         refused = output.run(lambda: client.post(path_of("approvals", batch, "refusal"), {"reason": reason}))
-        output.print_json(refused) if json else output.note(f"batch {batch} is refused: none of it will run")
+        if json:
+            output.print_json(refused)
+        else:
+            output.note(f"batch {batch} is refused: none of it will run")
         return
     pending = output.run(lambda: client.get(path_of("approvals", batch)))
     if pending["state"] != "waiting":
@@ -77,7 +80,7 @@ def approve(
         output.note(f"signed: {signature_count} of {required}; the commands wait for {required - signature_count} more")
 
 
-def _list(client: ApiClient, *, json: bool) -> None:
+def _list_waiting_batches(client: ApiClient, *, json: bool) -> None:
     waiting = output.run(lambda: client.get("/v1/approvals"))
     if json:
         output.print_json_lines(waiting)
@@ -110,6 +113,7 @@ def _list(client: ApiClient, *, json: bool) -> None:
 
 
 def _build_review(client: ApiClient, pending: dict[str, Any]) -> Review:
+    """Fetch the batch's commands and decode them here. `review` refuses them unless they add up to the scope root."""
     from bettercompute.pki.review import OfferedCommand, review
 
     commands = [
@@ -143,7 +147,8 @@ def _print_review(review: Review, pending: dict[str, Any], *, everything: bool) 
     from bettercompute.cli import machine_review
     from bettercompute.cli.durations import format_age
 
-    approval, printable = review.approval, partial(output.printable, keep="")  # a name must not fake a line of output
+    approval = review.approval
+    printable = partial(output.printable, keep="")  # a name must not fake a line of output
     tiers = sorted({tier for kind in review.kinds for tier in kind.destructive_tiers})
     targets = (len(review.machines), "machine") if review.machines else (len(review.node_ids), "node")
     output.note(f"You are asked to approve batch {printable(approval.batch_id)}.")
@@ -177,7 +182,7 @@ def _print_nodes_and_payloads(review: Review, *, everything: bool) -> None:
     output.note(f"  nodes      {names}" + (f" and {more} more: --full names them" if more > 0 else ""))
     for payload, count in review.payloads[:payloads_shown]:
         count_note = f"  ({count} of them)" if len(review.payloads) > 1 else ""
-        for name, text in _payload(review.kind.name, payload).items():
+        for name, text in _describe_payload(review.kind.name, payload).items():
             # Indent the further lines of a value by 13 spaces, to align them with its first line.
             indented = ("\n" + " " * 13).join(text.splitlines())
             output.note(f"  {name:<9}  {indented}{count_note}")
@@ -204,7 +209,7 @@ def _describe_pace(pending: dict[str, Any]) -> dict[str, str]:
     }
 
 
-def _payload(kind: str, payload: Any) -> dict[str, str]:
+def _describe_payload(kind: str, payload: Any) -> dict[str, str]:
     from google.protobuf.json_format import MessageToDict
 
     fields = MessageToDict(payload, preserving_proto_field_name=True, always_print_fields_with_no_presence=True)

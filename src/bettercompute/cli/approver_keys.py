@@ -29,7 +29,7 @@ def make(path: Path) -> Path:
     public = path.with_name(path.name + ".pub")
     for file in (path, public):
         if file.exists():
-            output.fail(f"{file} already exists: choose another name; a key is never replaced", code=2)
+            output.fail(f"{file} already exists: choose another name; a key is never replaced", code=output.EXIT_USAGE)
     key = certificates.generate_key()
     disk = durable_files.LocalFiles()
     durable_files.replace_file(disk, path, keyfiles.key_to_pem(key))
@@ -43,11 +43,12 @@ def read(path: Path | None) -> ec.EllipticCurvePrivateKey:
 
     key_path = path or (Path(found) if (found := environment().get(KEY_VARIABLE)) else None)
     if key_path is None:
-        output.fail(f"name your key file: --key FILE, or {KEY_VARIABLE}", code=2)
+        output.fail(f"name your key file: --key FILE, or {KEY_VARIABLE}", code=output.EXIT_USAGE)
     mode = output.run(key_path.stat).st_mode
     if mode & OTHERS_MASK:
         output.fail(
-            f"{key_path} is readable by other users (mode {mode & 0o777:o}): chmod 600 it, or make a new key", code=2
+            f"{key_path} is readable by other users (mode {mode & 0o777:o}): chmod 600 it, or make a new key",
+            code=output.EXIT_USAGE,
         )
     return output.run(lambda: keyfiles.key_from_pem(key_path.read_bytes(), name=str(key_path)))
 
@@ -67,4 +68,4 @@ def confirm(question: str, *, yes: bool) -> None:
     if yes:
         return
     if not typer.confirm(question, err=True):
-        output.fail("nothing was signed", code=1)
+        output.fail("nothing was signed", code=output.EXIT_FAILED)

@@ -80,7 +80,10 @@ def propose(
     """Propose a new approver set. Replacing a set needs signatures from its current approvers."""
     # Exactly one of --nobody and --approver must be given.
     if nobody == bool(approver):
-        output.fail("name the approvers: --approver NAME=FILE for each member of the new set, or --nobody", code=2)
+        output.fail(
+            "name the approvers: --approver NAME=FILE for each member of the new set, or --nobody",
+            code=output.EXIT_USAGE,
+        )
     body: dict[str, Any] = {
         "approvers": [_parse_approver(text) for text in approver or []],
         "threshold": threshold,
@@ -92,9 +95,9 @@ def propose(
     sets = output.run(lambda: client.post("/v1/approvers/proposal", body))
     _print_sets(sets, json=json)
     if sets["proposed"] is None:  # the first set is in force at once
-        _warn_of_risks(None, sets["current"])
+        _warn_of_risks(before=None, after=sets["current"])
     else:
-        _warn_of_risks(sets["current"], sets["proposed"])
+        _warn_of_risks(before=sets["current"], after=sets["proposed"])
 
 
 @app.command()
@@ -115,7 +118,7 @@ def sign(
     target = sets["current" if current else "proposed"]
     if target is None:
         problem = "there is no current approver set" if current else "no approver set is proposed"
-        output.fail(f"{problem}: `pki approvers propose` proposes one", code=2)
+        output.fail(f"{problem}: `pki approvers propose` proposes one", code=output.EXIT_USAGE)
     private_key = approver_keys.read(key)
     approvers = output.run(lambda: _build_set(target))
     _print_change(sets["current"], target, trust_domain=sets["trust_domain"])
@@ -208,7 +211,7 @@ def _build_set(fields: dict[str, Any]) -> Any:
     keys = [base64.b64decode(approver["public_key"]) for approver in fields["approvers"]]
     for approver, spki in zip(fields["approvers"], keys, strict=True):
         if _kid_of(spki) != approver["kid"]:
-            output.fail(f"the key of {_name(approver)} does not match its key id", code=2)
+            output.fail(f"the key of {_name(approver)} does not match its key id", code=output.EXIT_USAGE)
     if not keys:
         return quorum.ApproverSet(epoch=fields["epoch"], keys=(), threshold=0, tiers=())
     return quorum.make_approver_set(
@@ -223,13 +226,13 @@ def _build_set(fields: dict[str, Any]) -> Any:
 def _parse_approver(text: str) -> dict[str, str]:
     name, _, file = text.partition("=")
     if not name or not file:
-        output.fail(f"--approver {text!r}: write NAME=FILE, the approver's .pub file", code=2)
+        output.fail(f"--approver {text!r}: write NAME=FILE, the approver's .pub file", code=output.EXIT_USAGE)
     return {"name": name, "public_key": base64.b64encode(approver_keys.read_public(Path(file))).decode()}
 
 
 def _tier(name: str) -> int:
     if name not in TIERS:
-        output.fail(f"--tier {name!r}: choose from {', '.join(TIERS)}", code=2)
+        output.fail(f"--tier {name!r}: choose from {', '.join(TIERS)}", code=output.EXIT_USAGE)
     return TIERS[name]
 
 

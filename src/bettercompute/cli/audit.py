@@ -82,7 +82,7 @@ def audit(
     else:
         entries = _of_nodes(client, nodes, filters) if nodes else client.pages("/v1/audit", target=target, **filters)
         prints_all = (json or csv) and limit is None
-        found = islice(output.each(entries), None if prints_all else limit or SHOWN)
+        found = islice(output.each(entries), None if prints_all else (limit or SHOWN))
     if json:
         output.print_json_lines(found)
     elif csv:
@@ -162,7 +162,8 @@ def _of_nodes(client: ApiClient, nodes: Sequence[str], filters: dict[str, Any]) 
             _note_if_unknown(client, node)
         else:
             logs.append(chain([newest], entries))
-    for _, duplicates in groupby(heapq.merge(*logs, key=itemgetter("id"), reverse=True), key=itemgetter("id")):
+    newest_first = heapq.merge(*logs, key=itemgetter("id"), reverse=True)
+    for _, duplicates in groupby(newest_first, key=itemgetter("id")):
         yield next(duplicates)
 
 

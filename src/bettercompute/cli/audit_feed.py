@@ -39,8 +39,8 @@ def entries(
     if after is not None and not is_uuid(after):
         raise refuse(Reason.BAD_REQUEST, "--after is not the id of an audit entry: `audit --json` shows them as `id`")
     if cursor_file is not None:
-        after = _load(cursor_file) or after
-        _save(cursor_file, after)  # a file that cannot be written must fail before anything is printed
+        after = _load_cursor(cursor_file) or after
+        _save_cursor(cursor_file, after)  # a file that cannot be written must fail before anything is printed
     # With no starting point given, skip the existing entries and print only new ones.
     from_now = after is None and cursor_file is None and "since" not in filters
     # The first request is not retried, because the API's address may be wrong.
@@ -51,9 +51,9 @@ def entries(
             sys.stdout.flush()
             if cursor_file is not None and page["resume_after"] != after:
                 _sync_output()
-                _save(cursor_file, page["resume_after"])
+                _save_cursor(cursor_file, page["resume_after"])
         after = page["resume_after"]
-        if page["next"] is None:
+        if page["next"] is None:  # the end of the log, for now
             if not follow:
                 return
             time.sleep(_POLL_S)
@@ -78,7 +78,8 @@ def _sync_output() -> None:
             os.fsync(sys.stdout.fileno())
 
 
-def _load(path: Path) -> str | None:
+def _load_cursor(path: Path) -> str | None:
+    """Return the id in a cursor file. None: the file is missing or empty. Refuses a file with other content."""
     if not path.exists():
         return None
     try:
@@ -93,13 +94,13 @@ def _load(path: Path) -> str | None:
     return text or None
 
 
-def _save(path: Path, after: str | None) -> None:
-    partial = path.resolve().with_name(f".{path.name}.new")
+def _save_cursor(path: Path, after: str | None) -> None:
+    temporary_path = path.resolve().with_name(f".{path.name}.new")
     try:
-        with partial.open("w", encoding="ascii") as file:
+        with temporary_path.open("w", encoding="ascii") as file:
             file.write(f"{after}\n" if after else "")
             file.flush()
             os.fsync(file.fileno())
-        partial.replace(path.resolve())
+        temporary_path.replace(path.resolve())
     except OSError as error:
         raise refuse(Reason.BAD_REQUEST, f"the cursor file {path} cannot be written: {error.strerror}") from None

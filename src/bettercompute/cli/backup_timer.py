@@ -24,7 +24,7 @@ KEPT: Final = 14
 _PROTECTED: Final = ("/boot", "/efi", "/etc", "/home", "/root", "/run/user", "/usr")
 # The backup's unit is derived from the server's, to share its user, environment and sandbox. This matches the lines
 # that are dropped: comments, and the directives that suit only a long-running server.
-_FOR_A_SERVER: Final = re.compile(r"#|(Description|Type|Restart\w*|StartLimit\w+|TimeoutStartSec|WantedBy)=|\[Install]")
+_DROPPED_LINE: Final = re.compile(r"#|(Description|Type|Restart\w*|StartLimit\w+|TimeoutStartSec|WantedBy)=|\[Install]")
 _TIMER: Final = """\
 [Unit]
 Description=Nightly backup of the better-compute control plane
@@ -44,13 +44,13 @@ def check_folder(folder: Path, *, user: str) -> None:
     """Refuse a folder that the backup could not write to. `user` is the account of a system service, else empty."""
     if not str(folder).isprintable():
         raise refuse(Reason.INVALID_CONFIG, f"--backups {str(folder)!a} has a control character: name another folder")
-    if user and (top := next((top for top in _PROTECTED if folder.resolve().is_relative_to(top)), None)):
+    if user and (top := _protected_parent(folder)):
         problem = f"the service may not write below {top}: name a folder such as /var/backups/better-compute"
     elif file := next((path for path in folder.parents if path.is_file()), None):
         problem = f"{file} is a file: name another folder"
     elif user and (closed := _closed_parent(folder, user=user)):
         problem = f"{user} cannot enter {closed}: run `chmod o+x {shlex.quote(str(closed))}`, or name another folder"
-    elif not folder.exists():
+    elif not folder.exists():  # `install` creates it
         return
     elif not folder.is_dir():
         problem = "it is a file: name a folder"
@@ -68,7 +68,7 @@ def install(name: str, paths: units.ServicePaths, *, module: str, folder: Path, 
     """Create the folder, write the timer and its service, and return their files."""
     command = [module, "db", "backup", "--keep", str(KEPT), str(folder)]
     header, *lines = units.unit(name, paths, command=command, unit_name=SERVICE).splitlines()
-    text = "\n".join([header, *(line for line in lines if not _FOR_A_SERVER.match(line))]).rstrip() + "\n"
+    text = "\n".join([header, *(line for line in lines if not _DROPPED_LINE.match(line))]).rstrip() + "\n"
     # Order the backup after the server, which owns the embedded database.
     text = text.replace(
         "[Unit]\n",
@@ -84,6 +84,10 @@ def install(name: str, paths: units.ServicePaths, *, module: str, folder: Path, 
         if user:
             shutil.chown(folder, user, pwd.getpwnam(user).pw_gid)
     return [*written, timer]
+
+
+def _protected_parent(folder: Path) -> str | None:
+    return next((top for top in _PROTECTED if folder.resolve().is_relative_to(top)), None)
 
 
 def _closed_parent(folder: Path, *, user: str) -> Path | None:

@@ -65,15 +65,16 @@ class BatchResults:
             filled_rows += bool(command["result"])
             if filled_rows == ROWS_MAX:
                 # The table is full. Stand-ins do for the other successes; a downloaded command replaces its stand-in.
-                return self._with_unsuccessful([*map(self._success, self.succeeded), *downloaded])
+                return self._with_unsuccessful([*map(self._stand_in_success, self.succeeded), *downloaded])
         return iter(downloaded)
 
     def for_report(self) -> Iterator[_Command]:
         """Yield the commands for `script_output.Report`. Successes with the same output share one `result`."""
         results = self._results_by_node() if len(self.succeeded) > ROWS_MAX else {}
+        # Without a result for every success, download them all.
         if not results or any(self.node_by_command[command_id] not in results for command_id in self.succeeded):
             return self.whole()
-        successes = map(self._success, self.succeeded)
+        successes = map(self._stand_in_success, self.succeeded)
         return self._with_unsuccessful(command | {"result": results[command["node_id"]]} for command in successes)
 
     def _results_by_node(self) -> dict[str, Any]:
@@ -109,7 +110,7 @@ class BatchResults:
                 return list(answer["outputs"])
             left_before = answer["not_compared"]
 
-    def _success(self, command_id: str) -> _Command:
+    def _stand_in_success(self, command_id: str) -> _Command:
         """Return a stand-in for a command that succeeded, built without a request and without its `result`."""
         known = {"id": command_id, "node_id": self.node_by_command[command_id], "batch_id": self.batch_id}
         return known | {"state": "succeeded", "reason": "", "message": ""}
@@ -122,8 +123,11 @@ class BatchResults:
         return (by_id[command_id] for command_id in sorted(by_id))
 
     def _listed(self, *, limit: int = PAGE_ROWS, state: str | None = None) -> Iterator[_Command]:
+        """Yield the commands to read, page by page. `limit` is the size of a page."""
+        if not self.node_by_command:
+            return
         after = None
-        while self.node_by_command:
+        while True:
             page = self._get("/v1/commands", batch_id=self.batch_id, state=state, after=after, limit=limit)
             yield from (command for command in page["items"] if command["id"] in self.node_by_command)
             if (after := page.get("next")) is None:

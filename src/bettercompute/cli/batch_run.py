@@ -116,15 +116,15 @@ class Run:
 def rebuild_run(batch_id: str, commands: Sequence[dict[str, Any]]) -> Run:
     """Rebuild an interrupted rolling run from its commands. `held` is empty if nothing is left to release."""
     run = Run(kind=commands[0]["kind"] if commands else "", batch_id=batch_id, size=len(commands), approval="waiting")
-    left_ms = 0
+    left_ms = 0  # until the last unfinished command must have ended
     for command in commands:
         run.node_by_command[command["id"]] = command["node_id"]
         if command["state"] in TERMINAL:
             run.failed += command["state"] != "succeeded"
             continue
         not_after, created_at = (datetime.fromisoformat(command[name]) for name in ("not_after", "created_at"))
-        until_end_ms = int((not_after - created_at).total_seconds() * 1000) - command["age_ms"]
-        left_ms = max(left_ms, until_end_ms + command["timeout_ms"])
+        expires_in_ms = int((not_after - created_at).total_seconds() * 1000) - command["age_ms"]
+        left_ms = max(left_ms, expires_in_ms + command["timeout_ms"])
         # The control plane holds a command back by setting its `not_before` to its `not_after`.
         if command["state"] == "pending" and command["not_before"] == command["not_after"]:
             run.held[command["node_id"]] = command["id"]
@@ -174,9 +174,10 @@ def _release(client: ApiClient, run: Run, nodes: list[str]) -> bool:
     commands = {run.held[node]: node for node in nodes}
     path = path_of("batches", run.batch_id, "steps")
     answer = client.post(path, {"commands": list(commands)})
-    before, run.approval = run.approval, answer["state"]
+    was_approved = run.approval == "approved"
+    run.approval = answer["state"]
     if run.approval == "approved":
-        if before != run.approval:
+        if not was_approved:
             output.note("approved: starting the first nodes")
         run.waiting |= commands
         return True

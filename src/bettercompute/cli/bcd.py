@@ -75,13 +75,14 @@ def run(arguments: list[str], started: Launch | None = None) -> int:
     except Bug:
         raise
     except BetterComputeError as error:
-        sentence, code = error.message, EXIT_UNAVAILABLE if error.status in _TRANSIENT_STATUSES else EXIT_USAGE
+        sentence = error.message
+        code = EXIT_UNAVAILABLE if error.status in _TRANSIENT_STATUSES else EXIT_USAGE
     except OSError as error:
         # An OS error, such as a full disk. Avoid EXIT_USAGE, because systemd would not restart the daemon.
         file_prefix = f"{error.filename}: " if error.filename else ""
         sentence, code = f"{file_prefix}{error.strerror or error}", EXIT_FAILED
     except KeyboardInterrupt:
-        return 130
+        return 130  # as a shell reports SIGINT
     if started is not None:
         launcher.note_error(started, redacted(sentence))
     return _fail(sentence, code=code)
@@ -104,7 +105,9 @@ def node(options: argparse.Namespace) -> int:
     from bettercompute.daemon.status.systemd import SystemdNotifier
     from bettercompute.system import environment, system_world
 
-    config, world, started = _config(options), system_world(), options.started
+    config = _config(options)
+    world = system_world()
+    started = options.started
     set_up(config.log)
     # Without a launcher (`started` is None), the daemon cannot switch to another release.
     releases = started and Releases(config.state_dir, started, config_path=options.config, clock=world.clock)
@@ -123,7 +126,8 @@ def node(options: argparse.Namespace) -> int:
         await agent.run()
         return not agent.stop.is_set()
 
-    if asyncio.run(run_agent()):
+    switches_release = asyncio.run(run_agent())
+    if switches_release:
         launcher.restart(started)
     return 0
 
@@ -285,8 +289,8 @@ def install_unit(options: argparse.Namespace) -> int:
         return 0
     _write("".join(f"{path}\n" for path in written))
     program = shlex.quote(str(units.program("bcd")))
-    setup = [] if "bcd" in existing else [f"{program} join{_config_option(paths.config)}"]
-    _note("\n  ".join(["next:", *setup, *units.start_steps(paths, ["bcd"], existing=existing)]))
+    join_step = [] if "bcd" in existing else [f"{program} join{_config_option(paths.config)}"]
+    _note("\n  ".join(["next:", *join_step, *units.start_steps(paths, ["bcd"], existing=existing)]))
     return 0
 
 
@@ -469,6 +473,7 @@ def _config(options: argparse.Namespace) -> DaemonConfig:
 
 
 def _token(options: argparse.Namespace) -> str:
+    """Return the join token from the arguments, else from --token-file, else from standard input."""
     from bettercompute.protocol.statuses import Reason, refuse
 
     token = "".join(options.word) if options.word else options.token

@@ -3,7 +3,6 @@
 A new command gets a row in `command_list`.
 
 Commands are imported only when they are run. A *light* command parses its own arguments and starts without typer.
-`LazyCommand.more` names the light subcommands of a group, such as `instances ssh`.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ def _import_command(arguments: list[str]) -> Any:
     if lazy_command.light:
         _import_websockets()
         return _load(lazy_command.where)
-    light_subcommands = lazy_command.more
+    light_subcommands = lazy_command.more  # such as `instances ssh`
     if light_subcommands and len(arguments) > 1 and arguments[1] in light_subcommands.names:
         return _load(light_subcommands.where)[arguments[1]]
     # Import it now with GC turned off, which is faster. typer finds it loaded.
@@ -59,9 +58,9 @@ def _import_command(arguments: list[str]) -> Any:
     return None
 
 
-def _load(where: str) -> Any:
+def _load(import_path: str) -> Any:
     """Import `module:name`. Imported objects live as long as the process, so exclude them from GC."""
-    module, _, name = where.partition(":")
+    module, _, name = import_path.partition(":")
     gc.disable()
     try:
         return getattr(import_module(module), name)

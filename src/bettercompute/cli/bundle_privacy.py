@@ -123,6 +123,7 @@ class BundleRedactor:
         if isinstance(content, str):
             for _, host, _, message in _entries(content):
                 self.add_name(host)
+                # In a list, a plain message is read as JSON, and not as a log again.
                 self.learn([message] if isinstance(message, str) else message)
             return
         self._anonymizer.learn(content)
@@ -144,7 +145,10 @@ class BundleRedactor:
         if value and _WITHHELD_FIELD.search(path):
             return WITHHELD
         if isinstance(value, dict):
-            return {self._words(key): self.json(item, f"{path}.{key}".lstrip(".")) for key, item in value.items()}
+            return {
+                self._replace_unsafe_words(key): self.json(item, f"{path}.{key}".lstrip("."))
+                for key, item in value.items()
+            }
         if isinstance(value, list):
             return [self.json(item, path) for item in value]
         if not isinstance(value, str):
@@ -152,15 +156,16 @@ class BundleRedactor:
         if name.endswith(("_bytes", "_ms")) and value.isdecimal():  # protobuf's JSON quotes 64-bit numbers
             return value
         text: str = self._anonymizer.json(_USER_DATA.sub(WITHHELD, value), name)
+        # A customer or a node may be called like a word of this program, which would otherwise pass as safe.
         if text and _NAME_FIELD.search(path) and text.lower() in _vocabulary():
             return self._pseudonym(text)
-        return text if _VENDOR_FIELD.search(path) else self._words(text)
+        return text if _VENDOR_FIELD.search(path) else self._replace_unsafe_words(text)
 
     def text(self, text: str) -> str:
         """Return a message, filtered."""
-        return self._words(self._anonymizer.text(_USER_DATA.sub(WITHHELD, text)))
+        return self._replace_unsafe_words(self._anonymizer.text(_USER_DATA.sub(WITHHELD, text)))
 
-    def _words(self, text: str) -> str:
+    def _replace_unsafe_words(self, text: str) -> str:
         return _WORD.sub(lambda word: word[0] if word["kept"] or _is_safe(word[0]) else self._pseudonym(word[0]), text)
 
     def _pseudonym(self, word: str) -> str:
@@ -204,6 +209,7 @@ def _entries(log: str) -> Iterator[tuple[str, str, str, str | Mapping[str, Any]]
 
 
 def _is_shallow(value: Any, depth: int) -> bool:
+    """Return whether decoded JSON has at most `depth` levels."""
     items = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
     return depth > 0 and all(_is_shallow(item, depth - 1) for item in items)
 
