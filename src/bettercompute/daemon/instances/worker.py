@@ -57,7 +57,8 @@ _POLL_S: Final = 30.0
 _POLL_GAP_S: Final = 0.02
 _RETRY_S: Final = 5.0
 _FIREWALL_S: Final = 60.0
-_USAGE_S: Final = 300.0
+# The interval at which usage is stored, and old records, trash and abandoned disk copies are removed.
+_HOUSEKEEPING_S: Final = 300.0
 _REMEMBER_DELETED_MS: Final = 90 * 86_400_000
 _SAVE_AT_CLOSE_S: Final = 5.0
 
@@ -140,14 +141,13 @@ class Worker:
         self._began, self._ended = asyncio.Event(), asyncio.Event()
         """Set once `run` has loaded the stored instances, and once it has ended."""
         self._instances: dict[str, Instance] = {}
-        self._pools = PoolWatch(
+        self._pool_watch = PoolWatch(
             self._surroundings,
             self._instances.values,
             conditions=conditions,
             gateway_heard_ms=gateway_heard_ms or (lambda: clock.monotonic_ms() if is_connected() else None),
         )
-        self._faults: dict[str, AgentFaults] = {}
-        """The faults of each allocation's guest agent."""
+        self._agent_faults: dict[str, AgentFaults] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._probes = PoolProbes(self._surroundings)
         self._specs: list[messages.InstanceSpec] = []
@@ -169,7 +169,7 @@ class Worker:
         self._host_blocks: list[messages.AddressBlock] = []
         """The null routes that the section orders for the whole host, besides those in instances' specs."""
         self._applied_host_blocks: list[messages.AddressBlock] = []
-        self._sources: list[messages.FirewallSource] = []
+        self._firewall_sources: list[messages.FirewallSource] = []
         self._applied_sources: list[messages.FirewallSource] = []
         self._announced: list[messages.AddressBlock] = []
         """Those of the host's blocks whose blackhole routes were in place when last reported."""
@@ -196,9 +196,9 @@ class Worker:
         for allocation_id in sorted(self._instances.keys() - self._spec_versions.keys()):
             if self._instances[allocation_id].situation.gone:  # deleted and cleaned up
                 del self._instances[allocation_id]
-                self._faults.pop(allocation_id, None)
+                self._agent_faults.pop(allocation_id, None)
                 self._tasks.pop(allocation_id).cancel()
-        self._pools.spec_changed()
+        self._pool_watch.spec_changed()
         # A pool's `fence` is set while Ceph refuses this host. The host confirms it in its report.
         if before != (self._spec_versions, self._refused) or any(pool.fence for pool in self._section().pools):
             self._changed()
@@ -215,9 +215,10 @@ class Worker:
         if host_blocks != self._host_blocks:
             self._host_blocks = deepcopy(host_blocks)
             self._rules_due.set()
+        # Sources within a private network reach `Segments.apply` with the section.
         sources = [source for source in self._section().firewall_sources if not source.network_id]
-        if sources != self._sources:
-            self._sources = deepcopy(sources)
+        if sources != self._firewall_sources:
+            self._firewall_sources = deepcopy(sources)
             self._rules_due.set()
 
     def statuses(self) -> list[messages.InstanceStatus] | None:
@@ -226,7 +227,8 @@ class Worker:
             return None
         by_allocation = {}
         for allocation_id, instance in self._instances.items():
-            situation, spec_changed_at_ms = instance.situation, self._spec_versions.get(allocation_id, 0)
+            situation = instance.situation
+            spec_changed_at_ms = self._spec_versions.get(allocation_id, 0)  # 0: the node spec does not list it
             if situation.gone and not spec_changed_at_ms:
                 continue
             status = by_allocation[allocation_id] = rules.status_of(situation, runtime_down=self._runtime_down)
@@ -239,9 +241,8 @@ class Worker:
             ):
                 status.reason, status.message = trouble
             status.needs_number = self._needs_numbers.get(allocation_id, 0)
-            self._faults.get(allocation_id, AgentFaults()).add_to(
-                status, situation.entry, may_replace=may_replace_reason
-            )
+            agent_faults = self._agent_faults.get(allocation_id, AgentFaults())
+            agent_faults.add_to(status, situation.entry, may_replace=may_replace_reason)
             status.null_routed.extend(self.ports.network.null_routed(allocation_id))
             # The control plane has an older spec or none, as after a database restore, so report the host's copy.
             if spec_changed_at_ms < situation.entry.changed_at_ms:
@@ -256,7 +257,7 @@ class Worker:
 
     def pool_status(self, pool: messages.HostPool) -> messages.PoolStatus:
         """Return the host's status for a pool of its spec. Call it only once `statuses` is not None."""
-        return self._probes.add_to(self._pools.status_of(pool))
+        return self._probes.add_to(self._pool_watch.status_of(pool))
 
     def guests_up(self) -> dict[str, bool] | None:
         """Return the allocations whose guests may have a process, each with whether it is starting."""
@@ -286,7 +287,7 @@ class Worker:
             instance = await self._instance(payload.allocation_id)
             return await self._snapshots.take(instance, payload, authorization=authorization, progress=progress)
 
-        return await self._command(take())
+        return await self._run_command(take())
 
     async def back_up(
         self, payload: messages.InstanceSnapshotPayload, *, secret: Secret, progress: Progress
@@ -300,37 +301,38 @@ class Worker:
             finally:
                 self._poll_due.set()  # a freeze may have failed
 
-        return await self._command(take())
+        return await self._run_command(take())
 
     async def verify(
         self, payload: messages.InstanceVerifyPayload, *, secret: Secret, progress: Progress
     ) -> messages.InstanceVerifyResult:
         """Say whether a backup can be restored."""
-        return await self._command(self._snapshots.verify(payload, secret=secret, progress=progress))
+        return await self._run_command(self._snapshots.verify(payload, secret=secret, progress=progress))
 
     async def probe(self, allocation_id: str) -> messages.InstanceProbeResult:
         """Find out at which of its IP addresses a guest answers. During an import, the source VM is probed."""
 
         async def ask() -> messages.InstanceProbeResult:
-            spec, probe = (await self._instance(allocation_id)).situation.entry, self.ports.probe_addresses
+            spec = (await self._instance(allocation_id)).situation.entry
+            probe = self.ports.probe_addresses
             found = await probe(spec) if probe else {}
             return messages.InstanceProbeResult(
                 answering=[address for address in found if found[address]],
                 silent=[address for address in found if not found[address]],
             )
 
-        return await self._command(ask())
+        return await self._run_command(ask())
 
     async def set_password(self, allocation_id: str, *, user: str, password: str) -> None:
         """Let the guest agent set a user's password."""
 
         async def ask() -> None:
-            await self._instance(allocation_id)
+            await self._instance(allocation_id)  # raises if the host does not have it
             if not isinstance(runtime := self.ports.runtime, AgentRuntime):
                 raise InstanceFailed("no-agent", "the host's runtime reaches no guest agent: set it in the guest")
             await runtime.set_password(allocation_id, user=user, password=password)
 
-        await self._command(ask())
+        await self._run_command(ask())
 
     async def write_disk(self, allocation_id: str, request: DiskRequest, line: Line) -> None:
         """Let a tunnel write to a disk of an instance that is being imported. See `Importer.write`."""
@@ -342,14 +344,14 @@ class Worker:
             await self._load()
             await run_all(
                 self._poll_regularly(),
-                self._watch(),
+                self._watch_runtime(),
                 self._keep_rules(),
                 self.ports.network.watch(),
                 self._watch_firewall(),
                 self._watch_segments(),
                 self._save_usage_regularly(),
-                self._tidy(),
-                self._pools.run(),
+                self._tidy_regularly(),
+                self._pool_watch.run(),
                 self._probes.run(),
                 self._remove_abandoned_copies(),
             )
@@ -373,6 +375,7 @@ class Worker:
             _log.warning("the usage of some instances could not be stored in time")
 
     def _report_network(self) -> None:
+        """Request a report if null routes or NAT leases have changed, and update the condition `NatDegraded`."""
         found = {key: prefixes for key in self._instances if (prefixes := self.ports.network.null_routed(key))}
         announced = list(self.ports.network.announced())
         if (found, announced) != (self._null_routed, self._announced):
@@ -403,7 +406,7 @@ class Worker:
             raise InstanceFailed("no-instance", "the host does not have this instance: see `instances show`")
         return instance
 
-    async def _command(self, work: Coroutine[None, None, _T]) -> _T:
+    async def _run_command(self, work: Coroutine[None, None, _T]) -> _T:
         """Run the work of a command, and abort it if the worker stops. Every error becomes `HandlerFailed`."""
 
         async def until_ended() -> None:
@@ -467,19 +470,20 @@ class Worker:
         troubles: list[tuple[str, str]] = []
         while True:
             self._poll_due.clear()
-            down = await self._look()
-            self._conditions.set(RUNTIME_DOWN, holds=bool(down), reason="runtime-down", message=down)
-            before, troubles = troubles, list(filter(None, map(self._trouble_of, self._instances)))
+            why_down = await self._poll_guests()
+            self._conditions.set(RUNTIME_DOWN, holds=bool(why_down), reason="runtime-down", message=why_down)
+            troubles_before = troubles
+            troubles = list(filter(None, map(self._trouble_of, self._instances)))
             self._report_network()
             # Even a failed poll sets `_polled`, so that statuses are reported: the records show the capacity in use.
-            if not self._polled or down != self._runtime_down or troubles != before:
-                self._polled, self._runtime_down = True, down
+            if not self._polled or why_down != self._runtime_down or troubles != troubles_before:
+                self._polled, self._runtime_down = True, why_down
                 self._changed()
-            await asyncio.sleep(_RETRY_S if down else _POLL_GAP_S)
-            if not down:
+            await asyncio.sleep(_RETRY_S if why_down else _POLL_GAP_S)
+            if not why_down:
                 await wait_for_event(self._poll_due, timeout_s=_POLL_S)
 
-    async def _look(self) -> str:
+    async def _poll_guests(self) -> str:
         """Poll the guests and update each instance. Return why the runtime does not answer, or an empty text."""
         # `touches` is odd while a step changes the guest. A poll counts only if no step has overlapped it.
         untouched = {
@@ -498,8 +502,8 @@ class Worker:
             if instance.touches == touches:
                 instance.see(guests.get(allocation_id), traffic.get(allocation_id))
         for allocation_id in guests.keys() & self._instances.keys():
-            if guests[allocation_id].faults != self._faults.get(allocation_id, AgentFaults()):
-                self._faults[allocation_id] = guests[allocation_id].faults
+            if guests[allocation_id].faults != self._agent_faults.get(allocation_id, AgentFaults()):
+                self._agent_faults[allocation_id] = guests[allocation_id].faults
                 self._changed()
         if any(guest.stalled for guest in guests.values()):  # paused because the host's disk is full
             self._tidy_due.set()
@@ -510,12 +514,12 @@ class Worker:
         serialized = {key: guest.needs.SerializeToString() for key, guest in guests.items() if guest.needs is not None}
         distinct = sorted(set(serialized.values()))[:MAX_GUEST_NEEDS]
         numbers = {key: distinct.index(needs) + 1 for key, needs in serialized.items() if needs in distinct}
-        found = [messages.GuestNeeds.FromString(needs) for needs in distinct], numbers
-        if found != (self.guest_needs, self._needs_numbers):
-            self.guest_needs, self._needs_numbers = found
+        guest_needs = [messages.GuestNeeds.FromString(needs) for needs in distinct]
+        if (guest_needs, numbers) != (self.guest_needs, self._needs_numbers):
+            self.guest_needs, self._needs_numbers = guest_needs, numbers
             self._changed()
 
-    async def _watch(self) -> None:
+    async def _watch_runtime(self) -> None:
         while True:
             try:
                 await self.ports.runtime.watch(self._poll_due.set)
@@ -551,14 +555,14 @@ class Worker:
 
     async def _apply_rules(self) -> None:
         # Wait until it is known which pools' guests must be off the network, because they may have failed over.
-        await self._pools.has_judged.wait()
+        await self._pool_watch.has_judged.wait()
         async with self._rules_lock:
             all_records = (instance.situation.record for _, instance in sorted(self._instances.items()))
             records = [record for record in all_records if record and _needs_rules(record)]
             # Take null routes from the newest spec, not from the record, which a download can keep outdated for hours.
             blocks = [self._instances[record.entry.allocation_id].situation.entry.blocks for record in records]
             cut_off = {
-                record.entry.allocation_id for record in records if record.entry.pool.name in self._pools.isolated
+                record.entry.allocation_id for record in records if record.entry.pool.name in self._pool_watch.isolated
             }
             routed_here = [record.has_addresses and record.entry.allocation_id not in cut_off for record in records]
             versions = [
@@ -570,11 +574,13 @@ class Worker:
                 )
                 for record, own_blocks, is_routed_here in zip(records, blocks, routed_here, strict=True)
             ]
-            if self._sources != self._applied_sources:
-                self._applied, self._applied_sources = None, self._sources
-                self.ports.network.set_sources(self._sources)
+            if self._firewall_sources != self._applied_sources:
+                self._applied = None
+                self._applied_sources = self._firewall_sources
+                self.ports.network.set_sources(self._firewall_sources)
             if (versions, self._host_blocks) != (self._applied, self._applied_host_blocks):
-                self._applied, self._applied_host_blocks = None, self._host_blocks
+                self._applied = None  # so that a failed `apply` is repeated
+                self._applied_host_blocks = self._host_blocks
                 self.ports.network.announce(self._host_blocks)
                 await self.ports.network.apply(list(map(rules.for_network, records, blocks, routed_here, strict=True)))
                 self._applied = versions
@@ -594,7 +600,10 @@ class Worker:
         def report(problem: str) -> None:
             self._conditions.set(LINK_DOWN, holds=bool(problem), reason="link", message=problem)
 
-        await (asyncio.Event().wait() if self.ports.segments is None else self.ports.segments.watch(report))
+        if self.ports.segments is None:
+            await asyncio.Event().wait()  # for ever
+        else:
+            await self.ports.segments.watch(report)
 
     async def _remove_abandoned_copies(self) -> None:
         while True:
@@ -602,17 +611,17 @@ class Worker:
                 await self._snapshots.remove_abandoned()
             except Exception as error:  # noqa: BLE001 - it is tried again
                 _log.warning("unfinished copies of disks could not be listed", why=sentence_of(error)[1])
-            await asyncio.sleep(_USAGE_S)
+            await asyncio.sleep(_HOUSEKEEPING_S)
 
     async def _save_usage_regularly(self) -> None:
         while True:
-            await asyncio.sleep(_USAGE_S)
+            await asyncio.sleep(_HOUSEKEEPING_S)
             for instance in self._instances.values():
                 instance.save_soon()
 
-    async def _tidy(self) -> None:
+    async def _tidy_regularly(self) -> None:
         while True:
-            await wait_for_event(self._tidy_due, timeout_s=_USAGE_S)
+            await wait_for_event(self._tidy_due, timeout_s=_HOUSEKEEPING_S)
             try:
                 await self.ports.records.forget_deleted(
                     before_ms=self._surroundings.clock.now_ms() - _REMEMBER_DELETED_MS

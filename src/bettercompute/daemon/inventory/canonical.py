@@ -98,11 +98,10 @@ def bounded_section(name: str, section: messages.ProtoMessage) -> CanonicalSecti
     """
     _sort_lists(section)
     while (excess_bytes := section.ByteSize() - MAX_INVENTORY_SECTION_BYTES) > 0:
-        longest, members = max(
-            ((field.name, value) for field, value in section.ListFields() if field.is_repeated),
-            key=lambda entry: sum(map(_member_bytes, entry[1])),
-        )
-        total, freed_bytes = len(members), -_GAP_BYTES
+        lists = {field.name: value for field, value in section.ListFields() if field.is_repeated}
+        longest, members = max(lists.items(), key=lambda item: sum(map(_member_bytes, item[1])))
+        total = len(members)
+        freed_bytes = -_GAP_BYTES
         while members and freed_bytes < excess_bytes:
             freed_bytes += _member_bytes(members.pop())
         reason = f"{TOO_LARGE}: {total - len(members)} of {total} are left out"

@@ -67,8 +67,8 @@ def collect_all(
     Never raises for a problem on the host. A collector's failure is recorded in its section.
     """
     wanted = COLLECTORS.keys() if sections is None else sections
-    deadline = budget or Budget()
-    return {name: _collect(root, name, deadline) for name in SECTION_NAMES if name in wanted and name in COLLECTORS}
+    budget = budget or Budget()
+    return {name: _collect(root, name, budget) for name in SECTION_NAMES if name in wanted and name in COLLECTORS}
 
 
 def collect_without_programs(
@@ -112,8 +112,7 @@ def _collect(root: HostRoot, name: str, budget: Budget) -> CanonicalSection:
     nvidia_gpu_count = root.count_nvidia_gpus() if name == GPUS else 0
     limit_ms = budget.collector_ms + nvidia_gpu_count * budget.gpu_start_ms
 
-    def late() -> CanonicalSection:
-        """Return the section to report when its collector has timed out."""
+    def section_after_timeout() -> CanonicalSection:
         if nvidia_gpu_count:
             return gpus_from_bus(root)
         return _failed_section(name, TIMED_OUT, f"the collector has not finished after {limit_ms} ms")
@@ -121,14 +120,14 @@ def _collect(root: HostRoot, name: str, budget: Budget) -> CanonicalSection:
     earlier = _hung_collections.get(key)
     if earlier is not None:
         if earlier.is_alive():
-            return late()
+            return section_after_timeout()
         del _hung_collections[key]
     collection = _Collection(root, name)
     collection.start()
     collection.join(limit_ms / 1000)
     if collection.collected is None:
         _hung_collections[key] = collection
-        return late()
+        return section_after_timeout()
     return collection.collected
 
 

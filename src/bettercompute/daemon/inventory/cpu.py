@@ -51,19 +51,19 @@ def collect(root: HostRoot) -> messages.CpuInventory:
     for number, (socket, _core) in locations.items():
         cpus_by_socket.setdefault(socket, []).append(number)
     first_cpus = {members[0] for members in cpus_by_socket.values()}
-    processors = _processors(findings.lines("proc/cpuinfo", expected=True), first_cpus)
+    cpuinfo = _parse_cpuinfo(findings.lines("proc/cpuinfo", expected=True), first_cpus)
     section = messages.CpuInventory(
         architecture=findings.optional("proc/sys/kernel/arch") or root.calls.architecture,
-        online=len(online) or processors.count,
+        online=len(online) or cpuinfo.count,
         possible=len(_read_cpu_list(findings, f"{CPUS}/possible")),
         isolated=findings.optional(f"{CPUS}/isolated"),
     )
     for socket, members in sorted(cpus_by_socket.items()):
-        section.sockets.append(_socket(findings, socket, members, locations, processors))
+        section.sockets.append(_socket(findings, socket, members, locations, cpuinfo))
     section.cores = len(set(locations.values()))
     # On hybrid CPUs, only the fast cores may have two threads.
     section.threads_per_core = max(Counter(locations.values()).values(), default=0)
-    flags = processors.first.get("flags") or processors.first.get("Features", "")
+    flags = cpuinfo.first.get("flags") or cpuinfo.first.get("Features", "")
     section.flags.extend(set(fields(flags)))
     section.virtualization = next((flag for flag in _VIRTUALIZATION_FLAGS if flag in section.flags), "")
     section.vulnerabilities.extend(
@@ -84,21 +84,21 @@ class _CpuInfo:
     by_number: dict[int, dict[str, str]] = field(default_factory=dict)
 
 
-def _processors(cpuinfo: Iterable[str], wanted: Collection[int]) -> _CpuInfo:
+def _parse_cpuinfo(lines: Iterable[str], wanted: Collection[int]) -> _CpuInfo:
     """Read cpuinfo paragraph by paragraph: with a thousand CPUs it has more than a megabyte."""
-    processors = _CpuInfo()
-    for has_text, paragraph in itertools.groupby(cpuinfo, key=bool):
+    cpuinfo = _CpuInfo()
+    for has_text, paragraph in itertools.groupby(lines, key=bool):
         if not has_text:
             continue
         keys = key_values(paragraph, separator=":")
         number = keys.get("processor", "")
         if not number.isdecimal():
             continue  # ARM ends with the board's revision and model
-        processors.count += 1
-        processors.first = processors.first or keys
+        cpuinfo.count += 1
+        cpuinfo.first = cpuinfo.first or keys
         if int(number) in wanted:
-            processors.by_number[int(number)] = keys
-    return processors
+            cpuinfo.by_number[int(number)] = keys
+    return cpuinfo
 
 
 def _read_cpu_list(findings: Findings, path: str) -> list[int]:
@@ -130,10 +130,11 @@ def _socket(
     socket: int,
     members: list[int],
     locations: dict[int, tuple[int, str]],
-    processors: _CpuInfo,
+    cpuinfo: _CpuInfo,
 ) -> messages.CpuSocket:
+    """Describe the socket that has the CPUs `members`. In each `or`, x86's name of a field precedes ARM's."""
     # A container may see its CPUs under other numbers in cpuinfo than in sysfs.
-    keys = processors.by_number.get(members[0]) or processors.first
+    keys = cpuinfo.by_number.get(members[0]) or cpuinfo.first
     return messages.CpuSocket(
         number=socket,
         vendor=keys.get("vendor_id") or keys.get("CPU implementer", ""),

@@ -62,7 +62,8 @@ def collect(root: HostRoot) -> messages.DisksInventory:
         if _IGNORED_DEVICES.fullmatch(name) or findings.number(f"{BLOCK}/{name}/hidden"):
             continue
         size_sectors = findings.number(f"{BLOCK}/{name}/size", largest=MAX_COUNT) or 0
-        if size_sectors > 0 and (name.rstrip("0123456789"), size_sectors) != _NO_MEDIUM:
+        is_empty_drive = (name.rstrip("0123456789"), size_sectors) == _NO_MEDIUM
+        if size_sectors > 0 and not is_empty_drive:
             disk = _disk(
                 findings, name, sysfs_path=_device_path(findings, name, names), size_bytes=size_sectors * SECTOR_BYTES
             )
@@ -143,9 +144,8 @@ def _disk(findings: Findings, name: str, *, sysfs_path: str, size_bytes: int) ->
     )
     if disk.transport == "usb" and not (disk.serial or disk.wwn):
         disk.serial = _usb_serial(findings, sysfs_path)
-    level = findings.optional(f"{folder}/md/level")
-    if level:
-        disk.model, disk.transport = f"software {level}", "md"
+    if raid_level := findings.optional(f"{folder}/md/level"):
+        disk.model, disk.transport = f"software {raid_level}", "md"
         disk.wwn = findings.optional(f"{folder}/md/uuid")
     return disk
 
@@ -227,11 +227,12 @@ def _mounts(findings: Findings) -> list[messages.Mount]:
             root = mount  # a later mount hides earlier ones
         elif _is_whole_file_system(mount) and not _GUEST_MOUNTS.search(mount.path):
             key = (mount.source, mount.top)
+            # Of several mounts of one file system, keep the path that sorts first, whatever the order of mounting.
             if key not in mounts or mount.path < mounts[key].path:
                 mounts[key] = mount
     if root is not None:
-        duplicate = (root.source, root.top if root.kind == "btrfs" else "/")
-        mounts.pop(duplicate, None)
+        key_of_root = (root.source, root.top if root.kind == "btrfs" else "/")
+        mounts.pop(key_of_root, None)  # another mount of the root's file system
         mounts["/", "/"] = root
     return [entry for mount in mounts.values() if (entry := _mount(findings, mount)) is not None]
 

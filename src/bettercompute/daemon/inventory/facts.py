@@ -127,7 +127,7 @@ def _trusted_files(folder: Path) -> tuple[list[_FactFile], dict[str, str]]:
         return files, {as_text(str(folder)): unreadable(str(folder), error).stated}
     except Unreadable as error:
         return files, {as_text(str(folder)): error.stated}
-    names = [name for name in listed if as_text(name) == name]
+    names = [name for name in listed if as_text(name) == name]  # `as_text` changes only what is not UTF-8
     for name in set(listed).difference(names):
         problems[as_text(name)] = f"{MALFORMED}: its name is not UTF-8: rename it"
     if len(names) > MAX_FACT_FILES:
@@ -172,7 +172,7 @@ def _parse_facts(content: bytes, name: str) -> Mapping[str, str]:
         # JSON has no comments, but people write them above it.
         first = next((line for line in content_lines if not line.startswith("//")), "")
         if first.startswith("{"):
-            return {key: _as_text(value) for key, value in _json_object(text).items()}
+            return {key: _fact_value(value) for key, value in _json_object(text).items()}
     except ValueError as error:
         raise Unreadable(name, MALFORMED, str(error)[:MAX_REASON_CHARACTERS]) from None
     pairs = [line.partition("=") for line in content_lines]
@@ -196,7 +196,7 @@ def _json_object(text: str) -> Mapping[str, Any]:
     return value
 
 
-def _as_text(value: Any) -> str:
+def _fact_value(value: Any) -> str:
     return value if isinstance(value, str) else json.dumps(value, sort_keys=True, separators=(",", ":"))
 
 

@@ -32,7 +32,7 @@ MAX_FOLDER_ENTRIES = 16_384
 # The largest uint32, and the largest sector count whose size in bytes fits a uint64.
 MAX_SMALL_NUMBER = 0xFFFF_FFFF
 MAX_COUNT = 1 << 54
-_MAX_DIGITS = 15
+_MAX_KILOBYTE_DIGITS = 15
 # The most CPUs or NUMA nodes in a list like `0-3,8`: far above any machine, far below what a broken file could ask for.
 MAX_LISTED_NUMBERS = 65_536
 
@@ -140,7 +140,7 @@ class Findings:
         if len(names) > MAX_FOLDER_ENTRIES:
             left_out = f"{len(names)} entries, of which the first {MAX_FOLDER_ENTRIES} are read"
             self.gap(f"/{path}", TOO_LARGE, left_out)
-        return [name for name in names[:MAX_FOLDER_ENTRIES] if self._is_text(path, name)]
+        return [name for name in names[:MAX_FOLDER_ENTRIES] if self._check_utf8(path, name)]
 
     def lines(self, path: str, *, expected: bool = False) -> Iterator[str]:
         """Yield the lines of a file that may be long. Failures are recorded as in `expected` and `optional`."""
@@ -156,7 +156,8 @@ class Findings:
         except Unreadable as error:
             self._record_failure(error, report_missing=True)
 
-    def _is_text(self, path: str, name: str) -> bool:
+    def _check_utf8(self, path: str, name: str) -> bool:
+        """Return whether a name in the folder `path` is UTF-8, and record a gap if it is not."""
         shown = as_text(name)
         if shown != name:
             self.gap(f"/{path}/{shown}", MALFORMED, "its name is not UTF-8")
@@ -204,4 +205,4 @@ def key_values(text: str | Iterable[str], *, separator: str) -> dict[str, str]:
 def kilobytes(text: str) -> int:
     """Return the bytes that `42 kB` of meminfo stands for; 0 for anything else."""
     number = text.removesuffix("kB").strip()
-    return int(number) * 1024 if number.isdecimal() and len(number) <= _MAX_DIGITS else 0
+    return int(number) * 1024 if number.isdecimal() and len(number) <= _MAX_KILOBYTE_DIGITS else 0

@@ -60,8 +60,8 @@ def collect(
         findings.gap(NVML, NO_DRIVER, str(error))
     else:
         try:
-            _from_nvml(findings, section, nvml, while_open)
-        except Unavailable:
+            _fill_from_nvml(findings, section, nvml, while_open)
+        except Unavailable:  # a call of NVML hangs
             return without_nvml(root)
     nvml_addresses = {gpu.pci_address for gpu in section.gpus}
     # NVML gives no address for a GPU that has fallen off the bus, but sysfs may still list it.
@@ -115,14 +115,15 @@ def _pci_gpus(findings: Findings, *, ask_driver: bool = True) -> list[messages.G
             if driver in {_AMD_DRIVER, _NVIDIA_DRIVER} and not ask_driver:
                 gpu.unreadable.add(what=NVML, reason=TIMED_OUT)
             elif driver == _AMD_DRIVER:
-                _from_amdgpu(findings, gpu)
+                _fill_from_amdgpu(findings, gpu)
             else:
                 gpu.unreadable.add(what=NVML, reason=f"{NO_DRIVER}: bound to {driver}" if driver else NO_DRIVER)
             found.append(gpu)
-    _, devices = names(findings, set(device_ids)) if device_ids else ({}, {})
+    # Look the devices up in the database pci.ids.
+    _vendor_names, device_names = names(findings, set(device_ids)) if device_ids else ({}, {})
     for gpu, device_id in zip(found, device_ids, strict=True):
         gpu.name = (
-            gpu.name or known_name(findings, gpu.pci_address) or _other_name(findings, gpu, devices.get(device_id))
+            gpu.name or known_name(findings, gpu.pci_address) or _other_name(findings, gpu, device_names.get(device_id))
         )
     return found
 
@@ -178,7 +179,7 @@ def pci_id_of(findings: Findings, address: str) -> str:
     return ":".join(f"{findings.number(file, radix=16) or 0:04x}" for file in files)
 
 
-def _from_amdgpu(findings: Findings, gpu: messages.Gpu) -> None:
+def _fill_from_amdgpu(findings: Findings, gpu: messages.Gpu) -> None:
     """Fill in the sysfs attributes that AMD's driver provides. Consumer boards leave some of them empty."""
     folder = f"{PCI}/{gpu.pci_address}"
     gpu.name = findings.optional(f"{folder}/product_name")
@@ -189,7 +190,7 @@ def _from_amdgpu(findings: Findings, gpu: messages.Gpu) -> None:
     gpu.memory_bytes = findings.number(f"{folder}/mem_info_vram_total", largest=MAX_COUNT) or 0
 
 
-def _from_nvml(
+def _fill_from_nvml(
     findings: Findings,
     section: messages.GpusInventory,
     nvml: Any,
@@ -255,14 +256,14 @@ class _GpuReader:
         gpu.memory_bytes = memory.total if memory is not None else 0
         capability = self._query(nvml.nvmlDeviceGetCudaComputeCapability, handle)
         gpu.compute_capability = ".".join(map(str, capability)) if capability is not None else ""
-        self._modes(gpu, handle)
+        self._fill_modes(gpu, handle)
         if gpu.mig:
             gpu.mig_devices.extend(self._mig_devices(handle))
-        gpu.nvlinks = self._links_up(handle)
+        gpu.nvlinks = self._count_active_nvlinks(handle)
         gpu.unreadable.extend(self._gaps)
         return gpu
 
-    def _modes(self, gpu: messages.Gpu, handle: Any) -> None:
+    def _fill_modes(self, gpu: messages.Gpu, handle: Any) -> None:
         nvml = self._nvml
         # The current mode; the pending mode applies after the next reset.
         ecc = self._query(nvml.nvmlDeviceGetEccMode, handle)
@@ -296,7 +297,7 @@ class _GpuReader:
             )
         return found
 
-    def _links_up(self, handle: Any) -> int:
+    def _count_active_nvlinks(self, handle: Any) -> int:
         nvml = self._nvml
         up = 0
         for link in range(MAX_NVLINKS):

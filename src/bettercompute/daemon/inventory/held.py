@@ -50,16 +50,16 @@ class InventoryCache:
         root = self._root()
         try:
             # NVML may take a minute to start the GPUs. The other sections do not wait for it.
-            has_nvml = bool(await run_blocking(root.count_nvidia_gpus))
-            names = COLLECTORS.keys() - ({GPUS} if has_nvml else set())
+            has_nvidia_gpus = bool(await run_blocking(root.count_nvidia_gpus))
+            names = COLLECTORS.keys() - ({GPUS} if has_nvidia_gpus else set())
             collect = partial(collect_all, root, sections=names, budget=_BACKGROUND_BUDGET)
             found: dict[str, CanonicalSection] = await run_blocking(collect)
-            if has_nvml and GPUS not in self.sections:
+            if has_nvidia_gpus and GPUS not in self.sections:  # list them from the PCI bus until NVML has answered
                 found[GPUS] = await run_blocking(partial(gpus_from_bus, root))
             if (facts := await asyncio.to_thread(load_facts, self._state_dir)) is not None:
                 found[facts.name] = facts
             await self.hold(changed_sections(self.sections, found))
-            if has_nvml:
+            if has_nvidia_gpus:
                 found = await run_blocking(partial(collect_all, root, sections=[GPUS]))
                 await self.hold(changed_sections(self.sections, found))
         except Unavailable as error:

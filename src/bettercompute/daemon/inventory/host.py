@@ -175,7 +175,7 @@ class HostRoot:
             with os.fdopen(_open_regular(self.folder / path, path), "rb") as opened:
                 at_line_start = True
                 while line := opened.readline(MAX_LINE_BYTES):
-                    if at_line_start:
+                    if at_line_start:  # otherwise this is the rest of a truncated line
                         yield line
                     at_line_start = line.endswith(b"\n")
         except OSError as error:
@@ -199,7 +199,8 @@ class HostRoot:
 
     def has_program(self, name: str) -> bool:
         """Return whether a program is installed in a folder of the PATH."""
-        folders = (self.folder.joinpath(*Path(each).absolute().parts[1:]) for each in os.get_exec_path())
+        # Each folder of the PATH, without its leading slash, is looked up below `self.folder`.
+        folders = (self.folder.joinpath(*Path(folder).absolute().parts[1:]) for folder in os.get_exec_path())
         return shutil.which(name, path=os.pathsep.join(map(str, folders))) is not None
 
     def link_target(self, path: str) -> str:

@@ -41,6 +41,7 @@ def collect(root: HostRoot) -> messages.NetworkInventory:
     addresses = _addresses(findings)
     section = messages.NetworkInventory()
     for name in findings.entries(NET):
+        # An entry without `ifindex`, such as the file `bonding_masters`, is no interface.
         if name == LOOPBACK or not findings.root.exists(f"{NET}/{name}/ifindex"):
             continue
         interface = _interface(findings, name)

@@ -49,7 +49,8 @@ def _serve() -> None:
     handles: list[object] = []
     for line in sys.stdin:
         name, *encoded_arguments = json.loads(line)
-        arguments, filled = list[object](), None
+        arguments: list[object] = []
+        filled = None
         for argument in encoded_arguments:
             if isinstance(argument, dict) and "structure" in argument:
                 filled = getattr(pynvml, argument["structure"])()

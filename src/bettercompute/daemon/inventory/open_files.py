@@ -14,7 +14,9 @@ __all__ = ["open_files"]
 
 def open_files(root: HostRoot, files: Collection[str]) -> Iterator[tuple[int, str]]:
     """Yield pid and file for each process with one of these files open, except bcd and its NVML child."""
-    for pid in map(int, filter(str.isdecimal, root.entries("proc"))) if files else ():
+    if not files:
+        return
+    for pid in map(int, filter(str.isdecimal, root.entries("proc"))):
         with contextlib.suppress(Unreadable):
             targets = {root.link_target(f"proc/{pid}/fd/{name}") for name in root.entries(f"proc/{pid}/fd")}
             if (found := targets.intersection(files)) and not _is_ours(root, pid):
@@ -22,6 +24,6 @@ def open_files(root: HostRoot, files: Collection[str]) -> Iterator[tuple[int, st
 
 
 def _is_ours(root: HostRoot, pid: int) -> bool:
-    sysfs = Findings(root)
-    is_child = f"\nPPid:\t{os.getpid()}\n" in sysfs.optional(f"proc/{pid}/status")
-    return pid == os.getpid() or (is_child and sysfs.optional(f"proc/{pid}/cmdline").endswith("nvml_child.py"))
+    findings = Findings(root)
+    is_child = f"\nPPid:\t{os.getpid()}\n" in findings.optional(f"proc/{pid}/status")
+    return pid == os.getpid() or (is_child and findings.optional(f"proc/{pid}/cmdline").endswith("nvml_child.py"))

@@ -51,8 +51,8 @@ def _pacman(folders: list[str]) -> dict[str, str]:
     """Return the versions from the folder names, which have the form name-version-release."""
     found = {}
     for folder in folders:
-        name, _, rest = folder.rpartition("-")
-        name, _, version = name.rpartition("-")
+        name_and_version, _, release = folder.rpartition("-")
+        name, _, version = name_and_version.rpartition("-")
         if name:
-            found[name] = f"{version}-{rest}"
+            found[name] = f"{version}-{release}"
     return found
