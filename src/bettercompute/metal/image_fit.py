@@ -62,11 +62,13 @@ def must_adapt(image: messages.site.ImageFacts, disks: Sequence[messages.Disk], 
 
     Raises `DiskRefused` if the sector sizes differ and the image cannot be converted.
     """
-    if image.sector_bytes == LARGE_SECTOR_BYTES or {disk.logical_block_bytes for disk in disks} != {LARGE_SECTOR_BYTES}:
+    all_disks_have_large_sectors = {disk.logical_block_bytes for disk in disks} == {LARGE_SECTOR_BYTES}
+    if image.sector_bytes == LARGE_SECTOR_BYTES or not all_disks_have_large_sectors:
         check_sectors(image.sector_bytes, disks)
         return False
     if uefi and image.adapts_to_large_sectors:
         return True
+    # An image has no `why_not_adapted` if its site agent was too old to check that.
     unknown = "an older site agent has prepared it (upgrade that, and empty its `[boot] cache_dir`)"
     why = (printable(image.why_not_adapted) or unknown) if uefi else "a BIOS does not boot from such a disk"
     raise DiskRefused(

@@ -72,14 +72,9 @@ class AgentReport:
 
     def __init__(self, report: messages.StatusReport, *, connected: bool) -> None:
         self._connected = connected
-        self._failure = next(
-            (
-                state.message or state.reason
-                for state in report.sections
-                if state.field_number == _SITE_FIELD and state.convergence in _FAILED
-            ),
-            "",
-        )
+        site_states = (state for state in report.sections if state.field_number == _SITE_FIELD)
+        failures = (state.message or state.reason for state in site_states if state.convergence in _FAILED)
+        self._failure = next(failures, "")
         status = messages.site.SiteStatus()
         try:
             report.site.Unpack(status)

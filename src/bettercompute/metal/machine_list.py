@@ -21,8 +21,8 @@ from bettercompute.text.spreadsheets import clean_cell, normalize_title
 
 __all__ = ["Fault", "ListedMachine", "MachineList", "parse_mac", "read", "variable_name"]
 
-_TEXTS: Final = ("name", "mac", "serial", "site", "agent", "bmc", "bmc_user", "bmc_password")
-_FIELDS: Final = (*_TEXTS, "kernel_args", "port_profile", "tagged_vlan", "secure_boot")
+_TEXT_FIELDS: Final = ("name", "mac", "serial", "site", "agent", "bmc", "bmc_user", "bmc_password")
+_FIELDS: Final = (*_TEXT_FIELDS, "kernel_args", "port_profile", "tagged_vlan", "secure_boot")
 _REQUIRED: Final = ("name", "mac")
 _UNIQUE: Final = ("name", "mac", "bmc")
 _BMC_TITLES: Final = {
@@ -47,7 +47,7 @@ _SYNONYMS: Final = {
 _KEYED: Final = re.compile(r"(label|var) ?\. ?(.*)")
 _MAC_TITLE: Final = re.compile("mac|nic|ethernet|add?ress", re.IGNORECASE)
 # A cell that is safe to show as a title: short, plain, and without two digits in a row, which suggest machine data.
-_TITLE: Final = re.compile(r"(?!.*\d\d)[\w ./()#-]{1,40}")
+_SAFE_TITLE: Final = re.compile(r"(?!.*\d\d)[\w ./()#-]{1,40}")
 _VARIABLE: Final = re.compile(r"[a-z_][a-z0-9_]{0,62}")
 # A number in scientific notation, such as 5.254E+11.
 _EXPONENT: Final = re.compile(r"\d(?:[.,]\d+)?e\+\d+", re.IGNORECASE)
@@ -111,7 +111,7 @@ def parse_mac(text: str) -> str:
     """Return a MAC address in lower case with colons. Raises `Refused`, which does not quote the text."""
     groups = re.split(r"[:. \-\u2010-\u2013]", text.strip().lower())
     if len(groups) == 6:  # macOS leaves out the leading zero of each byte
-        groups = [group and group.zfill(2) for group in groups]
+        groups = [group.zfill(2) if group else "" for group in groups]
     digits = "".join(groups)
     if _EXPONENT.fullmatch(text.strip()):
         cause = _ROUNDED
@@ -206,12 +206,13 @@ def _likely_titles(lines: Sequence[str]) -> list[str]:
             [clean_cell(cell).strip('"') for cell in line.split(separator)[: spreadsheets.COLUMNS_MAX]]
             for line in lines
         ]
-        rows = [row for row in rows if sum(map(bool, row)) > 1]
+        rows = [row for row in rows if sum(map(bool, row)) > 1]  # at least two filled cells
         for row in rows:
             if (column := next((index for index, cell in enumerate(row) if _is_mac(cell)), None)) is not None:
+                # The first row with a cell in the column of the MAC address is taken for the header.
                 top = next(other for other in rows if len(other) > column and other[column])
                 titles = list(filter(None, top))
-                return titles if _MAC_TITLE.search(top[column]) and all(map(_TITLE.fullmatch, titles)) else []
+                return titles if _MAC_TITLE.search(top[column]) and all(map(_SAFE_TITLE.fullmatch, titles)) else []
     return []
 
 
@@ -254,7 +255,7 @@ def _read_rows(lines: Sequence[str], header: _Header) -> Iterator[ListedMachine 
         if row.fault:
             yield Fault(line, row.fault)
             continue
-        values, messages = _values(dict(zip(header.fields, row.cells, strict=False)))
+        values, messages = _parse_row(dict(zip(header.fields, row.cells, strict=False)))
         for name in _UNIQUE:
             if name not in values:
                 continue
@@ -272,24 +273,24 @@ def _read_rows(lines: Sequence[str], header: _Header) -> Iterator[ListedMachine 
                 port_profile=values.get("port_profile", "").lower(),
                 tagged_vlan=int(values["tagged_vlan"]) if "tagged_vlan" in values else None,
                 secure_boot=values["secure_boot"].lower() in spreadsheets.YES if "secure_boot" in values else None,
-                **{name: values.get(name, "") for name in _TEXTS},
+                **{name: values.get(name, "") for name in _TEXT_FIELDS},
             )
 
 
-def _values(cells: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
+def _parse_row(cells: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
     """Return the valid values of a row by field, and what is wrong with the others."""
     values = {}
     messages = [f"{name} is empty: fill it in, or remove the row" for name in _REQUIRED if not cells.get(name)]
     for name, cell in cells.items():
         if name and cell:
             try:
-                values[name] = _value(name, cell)
+                values[name] = _parse_cell(name, cell)
             except Refused as refusal:
                 messages.append(refusal.message)
     return values, messages
 
 
-def _value(name: str, cell: str) -> str:
+def _parse_cell(name: str, cell: str) -> str:
     if name == "mac":
         # A leading apostrophe is how spreadsheets mark a cell as text.
         return parse_mac(cell.removeprefix("'"))
@@ -297,7 +298,7 @@ def _value(name: str, cell: str) -> str:
         return check_kernel_args(cell)
     if name == "tagged_vlan":
         number = spreadsheets.WHOLE_NUMBER.fullmatch(cell)
-        return str(check_vlan(int(number[1]) if number else -1))
+        return str(check_vlan(int(number[1]) if number else -1))  # `check_vlan` refuses -1, and words the error
     if name in {"name", "site", "agent"}:
         is_valid = is_name if name == "site" else is_node_id
         if cell.isascii() and is_valid(cell.lower()):

@@ -88,6 +88,7 @@ def parse(text: str) -> Template:
     line = 1
     for style, chunk in _split(text, what=_NETWORK):
         if style is _Style.LAYOUT or "${" not in chunk:
+            # This text is copied unchanged, so merge it with such text before it.
             if chunks and chunks[-1][0] is _Style.LAYOUT:
                 _, previous = chunks[-1]
                 chunks[-1] = (_Style.LAYOUT, previous + chunk)
@@ -121,7 +122,8 @@ def _check_syntax(text: str, *, what: str) -> None:
     text = re.sub(r"[^\S \t\n]", "x", re.sub("\r\n?|[\x85\u2028\u2029]", "\n", text))
     # (bracket, line) for each bracket that is still open.
     opened: list[tuple[str, int]] = []
-    line, follows_tab = 1, False
+    line = 1
+    follows_tab = False
     for style, chunk in _split(text, what=what):
         if follows_tab and not opened and not chunk.startswith("#"):
             raise _refuse(f"is indented with a tab in line {line}, which YAML forbids: use spaces", what=what)
@@ -148,7 +150,8 @@ def _split(text: str, *, what: str) -> Iterator[tuple[_Style, str]]:
     parent_column, key_column = -1, None
     while position < len(text):
         style, end = _next_token(text, position, in_brackets=depth > 0, parent_column=parent_column, what=what)
-        chunk, column = text[position:end], position - text.rfind("\n", 0, position) - 1
+        chunk = text[position:end]
+        column = position - text.rfind("\n", 0, position) - 1
         if style is not _Style.LAYOUT:
             key_column = column if key_column is None else key_column
         elif chunk in {"-", "?", ":"} and not depth:
@@ -176,16 +179,17 @@ def _next_token(text: str, start: int, *, in_brackets: bool, parent_column: int,
     if in_brackets and text[start] == ":" and text[start - 1] in "\"'":
         return _Style.LAYOUT, start + 1
     indentation = rf"\n {{{parent_column + 1}}}"
-    # `first_line` matches the scalar's first line, and `more` each continuation line. | and > begin a block scalar.
-    if text[start] in "|>":
-        first_line, more = ".*", rf"\n *(?=\n)|{indentation}.*"
+    is_block_scalar = text[start] in "|>"
+    if is_block_scalar:
+        first_line, next_line = ".*", rf"\n *(?=\n)|{indentation}.*"
     elif in_brackets:
-        first_line, more = _PLAIN_IN_BRACKETS, rf"\s++(?!#){_PLAIN_IN_BRACKETS}"
+        first_line, next_line = _PLAIN_IN_BRACKETS, rf"\s++(?!#){_PLAIN_IN_BRACKETS}"
     else:
-        first_line, more = _PLAIN, rf"(?>(?:[ \t]*+\n(?=[ \t]*\n))*)[ \t]*+{indentation} *+(?!#){_PLAIN}"
-    found = re.compile(f"({first_line}|.)(?:{more})*").match(text, start)
+        first_line, next_line = _PLAIN, rf"(?>(?:[ \t]*+\n(?=[ \t]*\n))*)[ \t]*+{indentation} *+(?!#){_PLAIN}"
+    found = re.compile(f"({first_line}|.)(?:{next_line})*").match(text, start)
     assert found is not None, "a line break is layout, and the pattern takes any other character"
-    is_quotable = text[start] not in "|>" and found.end() == found.end(1)
+    is_one_line = found.end() == found.end(1)
+    is_quotable = is_one_line and not is_block_scalar
     return _Style.PLAIN if is_quotable else _Style.UNQUOTABLE, found.end()
 
 

@@ -38,6 +38,7 @@ _MBR_BYTES: Final = 512
 _MBR_SLOTS: Final = range(446, 510, 16)
 _MBR_ENTRY: Final = struct.Struct("<B3sB3sII")  # flags, first CHS, type, last CHS, first sector, sectors
 _MBR_SECTORS_MAX: Final = 0xFFFF_FFFF
+_MBR_TYPE_OFFSET: Final = 4  # within an entry; the type 0 marks a free entry
 _BOOT_CODE_BYTES: Final = 440
 _BEYOND_CHS: Final = b"\xfe\xff\xff"
 _PROTECTIVE: Final = 0xEE
@@ -110,6 +111,10 @@ class _Gpt:
     def slots(self) -> range:
         return range(0, len(self.entries), self.entry_bytes)
 
+    def free_slot(self) -> int | None:
+        """Return the offset of the first free entry: its first 16 bytes, the partition type, are zero."""
+        return next((slot for slot in self.slots() if not any(self.entries[slot : slot + 16])), None)
+
 
 def read_table(read: Read) -> Table | None:
     """Return a disk's table, or None if it has none or a damaged one."""
@@ -127,10 +132,9 @@ def read_table(read: Read) -> Table | None:
 def has_free_entry(head: bytes) -> bool:
     """Return whether `lay_out` could add a partition to the table in an image's first MiB."""
     if not _is_protective(head):
-        # Byte 4 of an MBR entry and the first 16 bytes of a GPT entry are the partition type. Zero marks a free entry.
-        return any(not head[slot + 4] for slot in _MBR_SLOTS)
+        return any(not head[slot + _MBR_TYPE_OFFSET] for slot in _MBR_SLOTS)
     gpt = _read_gpt(lambda offset, length: head[offset : offset + length])
-    return gpt is not None and any(not any(gpt.entries[slot : slot + 16]) for slot in gpt.slots())
+    return gpt is not None and gpt.free_slot() is not None
 
 
 def lay_out(head: bytes, *, image_bytes: int, disk_bytes: int, added_bytes: int, name: str, guid: bytes) -> Layout:
@@ -141,15 +145,15 @@ def lay_out(head: bytes, *, image_bytes: int, disk_bytes: int, added_bytes: int,
     """
     changed = bytearray(head)
     gpt = _read_gpt(lambda offset, length: head[offset : offset + length]) if _is_protective(head) else None
-    reach_bytes = disk_bytes if gpt else min(disk_bytes, _MBR_SECTORS_MAX * _MBR_BYTES)
-    start_bytes = (reach_bytes - MIB - added_bytes) // MIB * MIB  # the last MiB is for the backup GPT
+    addressable_bytes = disk_bytes if gpt else min(disk_bytes, _MBR_SECTORS_MAX * _MBR_BYTES)
+    start_bytes = (addressable_bytes - MIB - added_bytes) // MIB * MIB  # the last MiB is for the backup GPT
     if start_bytes < image_bytes:
         padding_bytes = -image_bytes % MIB  # up to the next whole MiB
         raise DiskFull(image_bytes + padding_bytes + added_bytes + MIB)
     sector_bytes = gpt.sector_bytes if gpt else _MBR_BYTES
     first, sectors = start_bytes // sector_bytes, added_bytes // sector_bytes
     if gpt is None:
-        slot = next((slot for slot in _MBR_SLOTS if not head[slot + 4]), None)
+        slot = next((slot for slot in _MBR_SLOTS if not head[slot + _MBR_TYPE_OFFSET]), None)
         if slot is None:
             raise TableFull
         _MBR_ENTRY.pack_into(changed, slot, 0, _BEYOND_CHS, _MBR_FAT, _BEYOND_CHS, first, sectors)
@@ -168,7 +172,8 @@ def with_large_sectors(head: bytes) -> bytes:
     gpt = _read_gpt(lambda offset, length: head[offset : offset + length]) if _is_protective(head) else None
     if gpt is None or gpt.sector_bytes != _MBR_BYTES:
         raise ValueError("it has no GPT")
-    ratio, entries = LARGE_SECTOR_BYTES // _MBR_BYTES, bytearray(gpt.entries)
+    ratio = LARGE_SECTOR_BYTES // _MBR_BYTES
+    entries = bytearray(gpt.entries)
     for number, slot in enumerate(gpt.slots(), 1):
         kind, _, first, last, _, _ = _GPT_ENTRY.unpack_from(entries, slot)
         if kind == _GPT_BIOS_BOOT:
@@ -202,7 +207,8 @@ def _guid_text(data: bytes) -> str:
 
 
 def _is_protective(mbr: bytes) -> bool:
-    return any(mbr[slot + 4] == _PROTECTIVE for slot in _MBR_SLOTS)
+    """Return whether the MBR only stands in for a GPT."""
+    return any(mbr[slot + _MBR_TYPE_OFFSET] == _PROTECTIVE for slot in _MBR_SLOTS)
 
 
 def _mbr_partitions(mbr: bytes) -> tuple[Partition, ...]:
@@ -263,7 +269,7 @@ def _read_gpt(read: Read) -> _Gpt | None:
 
 def _move_gpt(head: bytearray, gpt: _Gpt, *, entry: bytes, last_sector: int) -> bytes:
     """Add an entry to the GPT in `head`, let that GPT end at `last_sector`, and return its backup."""
-    slot = next((slot for slot in gpt.slots() if not any(gpt.entries[slot : slot + 16])), None)
+    slot = gpt.free_slot()
     if slot is None:
         raise TableFull
     entries = gpt.entries[:slot] + entry.ljust(gpt.entry_bytes, b"\0") + gpt.entries[slot + gpt.entry_bytes :]
@@ -281,7 +287,7 @@ def _move_gpt(head: bytearray, gpt: _Gpt, *, entry: bytes, last_sector: int) -> 
     primary = header(own=1, other=last_sector, entries_sector=gpt.entries_offset // gpt.sector_bytes)
     head[gpt.sector_bytes : 2 * gpt.sector_bytes] = primary
     head[gpt.entries_offset : gpt.entries_offset + len(entries)] = entries
-    used = [slot for slot in _MBR_SLOTS if head[slot + 4]]
+    used = [slot for slot in _MBR_SLOTS if head[slot + _MBR_TYPE_OFFSET]]
     # Extend the protective entry to the whole disk, unless the MBR is a hybrid, which has further entries.
     if len(used) == 1:
         struct.pack_into("<I", head, used[0] + 12, min(last_sector, _MBR_SECTORS_MAX))

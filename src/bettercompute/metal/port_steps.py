@@ -82,11 +82,13 @@ def _requests(order: Order, direction: str) -> list[str]:
 def _move(
     order: Order, progress: Progress, seen: Seen, names: Sequence[str], *, goal: str
 ) -> Wait | GoTo | Stuck | None:
-    name, command = progress.port_step, seen.command
+    """Run the commands `names` one after another, and then record `goal` as the step. None: that is done."""
+    name = progress.port_step
+    command = seen.command
     if name == goal:
         return None
-    if name not in names:
-        return _ask(names[0], progress, seen)
+    if name not in names:  # this move has not begun
+        return _send_command(names[0], progress, seen)
     if command is None:
         return Stuck("command-gone", "its command no longer exists")
     if command.state not in TERMINAL:
@@ -94,16 +96,16 @@ def _move(
         return Wait(f"site agent {order.agent_id} is not connected" if is_offline else "")
     if (stuck := _failure_of(order, name, command)) is None:
         following = names[names.index(name) + 1 :]
-        return _ask(following[0], progress, seen) if following else GoTo(replace(progress, port_step=goal))
+        return _send_command(following[0], progress, seen) if following else GoTo(replace(progress, port_step=goal))
     # `held`: approvers have signed the commands in advance, so none can be sent a second time.
     if order.held or progress.port_tries >= _TRIES_MAX or not _is_transient(command):
         return stuck
     if seen.now_ms < progress.port_ms + _PAUSE_MS:
         return Wait(stuck.message, due=True)  # `due`: poll again soon, because no event marks the end of the pause
-    return _ask(name, progress, seen)
+    return _send_command(name, progress, seen)
 
 
-def _ask(name: str, progress: Progress, seen: Seen) -> GoTo:
+def _send_command(name: str, progress: Progress, seen: Seen) -> GoTo:
     tries = progress.port_tries + 1 if name == progress.port_step else 1
     updated = replace(progress, port_step=name, port_tries=tries, port_ms=seen.now_ms, awaits_bmc=name in {OFF, ON})
     # `offs` counts how often the BMC was asked to switch the machine off.

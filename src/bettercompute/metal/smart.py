@@ -26,7 +26,7 @@ _MEMBERS_MAX: Final = 256
 _PENDING: Final = "unreadable sectors"
 _REALLOCATED: Final = "reallocated sectors"
 _UNCORRECTED: Final = "uncorrected errors"
-_LINK: Final = "errors on its cable"
+_CABLE_ERRORS: Final = "errors on its cable"
 # ATA attributes are matched by name: vendors use one number for different things, and smartctl's database names them.
 _ATA_COUNTERS: Final = {
     "Current_Pending_Sector": _PENDING,
@@ -36,8 +36,8 @@ _ATA_COUNTERS: Final = {
     "Offline_Uncorrectable": _UNCORRECTED,
     "Reported_Uncorrect": _UNCORRECTED,
     "Uncorrectable_Error_Cnt": _UNCORRECTED,
-    "UDMA_CRC_Error_Count": _LINK,
-    "CRC_Error_Count": _LINK,
+    "UDMA_CRC_Error_Count": _CABLE_ERRORS,
+    "CRC_Error_Count": _CABLE_ERRORS,
 }
 # The bits of Critical Warning in the SMART / Health Information log of NVMe.
 _NVME_WARNINGS: Final = (
@@ -91,12 +91,14 @@ def read(output: str) -> Health:
     """Return a disk's health. Any output is accepted."""
     report = _document(output)
     status = _number(_at(report, "smartctl", "exit_status"))
-    serial, passed = _text(report.get("serial_number")), _at(report, "smart_status", "passed")
+    serial = _text(report.get("serial_number"))
+    passed = _at(report, "smart_status", "passed")
     warning = _number(_at(report, "nvme_smart_health_information_log", "critical_warning"))
     causes = _failure_causes(report, nvme_warning=warning, exit_status=status)
     # A RAID volume "passes" although it has no SMART at all.
     supported = all(_at(report, "smart_support", name) is not False for name in ("available", "enabled"))
-    if not causes and not (passed is True and supported):
+    is_healthy = passed is True and supported
+    if not causes and not is_healthy:  # it reports no health at all, so look for the reason
         complaints = [_text(item.get("string")) for item in _objects(_at(report, "smartctl", "messages"))]
         complaints += failed_commands(_at(report, "smartctl", "output"))
         if error := next(filter(_NO_ANSWER.search, complaints), ""):
@@ -190,7 +192,7 @@ def verdict(disk: str, health: Health) -> Check:
     if pending := health.counters.get(_PENDING):
         fix = "replace the disk, or wipe it at the level clear, which lets it reallocate them"
         return Check("smart", disk, Outcome.FAILED, "disk-unreadable", f"{_PENDING}: {pending:,}: {fix}")
-    symptoms = [f"{name}: {count:,}" for name, count in health.counters.items() if count and name != _LINK]
+    symptoms = [f"{name}: {count:,}" for name, count in health.counters.items() if count and name != _CABLE_ERRORS]
     symptoms += [f"{health.worn_percent}% of its endurance is used"] if health.worn_percent >= _WORN_PERCENT else []
     symptoms += ["a self-test has failed"] if health.failed_self_test else []
     if symptoms:
@@ -213,7 +215,7 @@ def verdict_after_load(disk: str, *, before: Health, after: Health) -> Check | N
     if not symptoms:
         return None
     fix = "replace the disk"
-    if len(symptoms) == 1 and (after.only_hot or _LINK in grown):
+    if len(symptoms) == 1 and (after.only_hot or _CABLE_ERRORS in grown):
         fix = "check the cooling" if after.only_hot else "reseat the disk, or replace its cable"
     return Check("burn-in", disk, Outcome.FAILED, "disk-errors", f"{'; '.join(symptoms)}: {fix}")
 

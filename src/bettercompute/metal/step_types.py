@@ -256,11 +256,13 @@ class Seen:
     root_on_array: bool | None = None
     """None: the deployed system has not sent its inventory."""
     old_node_connected: bool = False
+    """The node of the system that is being overwritten or wiped still has a session."""
     rented: bool = False
     """The machine has a tenant now."""
     has_instances: bool = False
     """The machine's node has instances or bookings, and the order would destroy them."""
     cancellation: str = ""
+    """Says who has asked to cancel the workflow. Empty: nobody has."""
     void: tuple[str, str] | None = None
     """The reason and the message if the request has become invalid."""
     misfit: tuple[str, str] | None = None

@@ -84,7 +84,7 @@ def _next_step(order: Order, progress: Progress, seen: Seen) -> Decision:
         return _decide(order, progress, seen)
     # A tenant's system must not start before its port has left the boot network, so its node cannot be awaited either.
     decision = _decide(replace(order, ends_off=True, with_bcd=False), progress, seen)
-    return _before_ending(order, progress, seen, decision) if isinstance(decision, End) else decision
+    return _postpone_end(order, progress, seen, decision) if isinstance(decision, End) else decision
 
 
 def _decide(order: Order, progress: Progress, seen: Seen) -> Decision:
@@ -164,7 +164,7 @@ def _boot(order: Order, progress: Progress, seen: Seen) -> Decision:
         )
         return _fail(order, progress, seen, "has-instances", message)
     if _is_overdue(order, progress, seen):
-        return _not_joined(
+        return _fail_not_joined(
             order, progress, seen, f"no ramdisk has joined within {format_duration(REBOOTS_MAX * BOOT_MS)}"
         )
     if not agent.connected or agent.failure or not agent.serves:  # `serves`: it has applied this workflow's lease
@@ -199,7 +199,8 @@ def _await_lease(order: Order, progress: Progress, seen: Seen, agent: Agent) -> 
 
 def _restart(order: Order, progress: Progress, seen: Seen, system: System) -> Decision:
     """Reboot the node or other ramdisk that the machine runs, unless that was already requested for this boot."""
-    command, already_requested = seen.command, system.boot_id == progress.asked_boot_id
+    command = seen.command
+    already_requested = system.boot_id == progress.asked_boot_id
     manual_fix = "restart it, so that it boots from the network"
     if already_requested and command is not None and command.state is not CommandState.EXPIRED:
         failed = command.state in {CommandState.FAILED, CommandState.CANCELLED}
@@ -211,9 +212,10 @@ def _restart(order: Order, progress: Progress, seen: Seen, system: System) -> De
         return GoTo(restarting, (Effect.CANCEL_COMMAND, Effect.RESTART_RAMDISK))
     if system.can_reboot and progress.reboots < order.reboots_max:
         return GoTo(replace(restarting, reboots=progress.reboots + 1), (Effect.REBOOT_NODE,))
+    # No further reboot can be sent. Fail only if an earlier one has led into a new boot of the old system.
     if already_requested or not progress.reboots:
         return Wait(manual_fix)
-    return _not_joined(order, progress, seen, "it has restarted into its old system")
+    return _fail_not_joined(order, progress, seen, "it has restarted into its old system")
 
 
 def _power_cycle_failed(order: Order, progress: Progress, seen: Seen) -> End:
@@ -221,7 +223,7 @@ def _power_cycle_failed(order: Order, progress: Progress, seen: Seen) -> End:
     if command is not None and command.kind == BMC_POWER_KIND and command.state is not CommandState.SUCCEEDED:
         reason, message = _failure_of(command)
         return _fail(order, progress, seen, reason, message or "its BMC has not restarted it")
-    return _not_joined(order, progress, seen, "its BMC has restarted it, but no ramdisk has joined")
+    return _fail_not_joined(order, progress, seen, "its BMC has restarted it, but no ramdisk has joined")
 
 
 def _in_ramdisk(order: Order, progress: Progress, seen: Seen, findings: Findings) -> Decision:
@@ -252,10 +254,10 @@ def _in_ramdisk(order: Order, progress: Progress, seen: Seen, findings: Findings
         return _fail(order, progress, seen, "not-wiped", message)
     if order.wipe_ms and not progress.wiped:
         return GoTo(_enter(Step.WIPE, progress, seen), (*cancel, Effect.WIPE))
-    return GoTo(_enter(Step.WRITE, progress, seen), (*cancel, *_writing(order)))
+    return GoTo(_enter(Step.WRITE, progress, seen), (*cancel, *_write_effects(order)))
 
 
-def _writing(order: Order) -> tuple[Effect, ...]:
+def _write_effects(order: Order) -> tuple[Effect, ...]:
     """Return the effects that write the image.
 
     The tenant gets the machine only now, after the wipe. Otherwise a failed wipe would leave our data to the tenant.
@@ -263,7 +265,7 @@ def _writing(order: Order) -> tuple[Effect, ...]:
     return (Effect.HAND_OVER, Effect.WRITE) if order.tenant else (Effect.WRITE,)
 
 
-def _not_joined(order: Order, progress: Progress, seen: Seen, what: str) -> End:
+def _fail_not_joined(order: Order, progress: Progress, seen: Seen, what: str) -> End:
     last = f"the last step of its boot was {progress.boot_step}" if progress.boot_step else "it has not asked to boot"
     refuses_ipxe = progress.secure_boot and not order.secure_boot
     fix = bmc_steps.SECURE_BOOT if refuses_ipxe else _BOOT_FIXES.get(progress.boot_step, "look at its console")
@@ -297,7 +299,7 @@ def _wipe(order: Order, progress: Progress, seen: Seen) -> Decision:
         return unfinished
     progress = replace(progress, wiped=True, written=True)
     if order.action is WorkflowType.DEPLOY:
-        return GoTo(_enter(Step.WRITE, progress, seen), (Effect.RECORD_ERASURE, *_writing(order)))
+        return GoTo(_enter(Step.WRITE, progress, seen), (Effect.RECORD_ERASURE, *_write_effects(order)))
     # If a disk was not wiped, the machine may still hold a system and its data.
     marked = (Effect.MARK_WIPED,) if order.all_disks else ()
     # A tenant may have copied the key of their node, and keep its session open from elsewhere.
@@ -344,7 +346,8 @@ def _await_verified_success(order: Order, progress: Progress, seen: Seen) -> Dec
         return _fail(order, progress, seen, *_failure_of(command))
     if seen.system is not None and seen.system.kind is SystemKind.NODE:
         return _fail(order, progress, seen, "left-ramdisk", "the machine has left the ramdisk, and runs a node again")
-    if _is_overdue(order, progress, seen) or (not command.sent and seen.now_ms >= progress.since_ms + BOOT_MS):
+    is_unsent_too_long = not command.sent and seen.now_ms >= progress.since_ms + BOOT_MS
+    if _is_overdue(order, progress, seen) or is_unsent_too_long:
         return _fail(
             order, progress, seen, "no-answer", "the ramdisk has not answered in time: look at the machine's console"
         )
@@ -355,22 +358,24 @@ def _await_verified_success(order: Order, progress: Progress, seen: Seen) -> Dec
 
 
 def _start(order: Order, progress: Progress, seen: Seen) -> Decision:
-    overdue, leaves_off = _is_overdue(order, progress, seen), bmc_steps.leaves_off(order, progress)
+    overdue = _is_overdue(order, progress, seen)
+    leaves_off = bmc_steps.leaves_off(order, progress)
     if not overdue and (cleaning := bmc_steps.clean_up(progress, seen)) is not None:
         return cleaning
-    if (end := _ending(order, progress, seen)) is not None:
+    if (end := _end_if_settled(order, progress, seen)) is not None:
         verifies_power_off = leaves_off and progress.leaving and not overdue
         if verifies_power_off:
             return bmc_steps.check_off(progress, seen) or end
         return end
     if overdue:
-        return _not_started(order, progress)
+        return _end_overdue_start(order, progress)
     if not _lease_has_ended(progress, seen):
         return Wait(due=seen.agent is not None and seen.agent.connected)
     system, command = seen.system, seen.command
     if system is None or system.kind is not SystemKind.OWN_RAMDISK:
         return Wait(due=seen.joined)
-    if not progress.leaving or system.boot_id != progress.asked_boot_id:
+    was_told_to_leave = progress.leaving and system.boot_id == progress.asked_boot_id
+    if not was_told_to_leave:
         leaving = replace(progress, leaving=True, asked_boot_id=system.boot_id, awaits_bmc=False)
         # Do not cancel a command that clears the BMC's boot override: it should still run when its agent is back.
         cancel = () if progress.awaits_bmc else (Effect.CANCEL_COMMAND,)
@@ -380,7 +385,7 @@ def _start(order: Order, progress: Progress, seen: Seen) -> Decision:
     return Wait()
 
 
-def _ending(order: Order, progress: Progress, seen: Seen) -> End | None:
+def _end_if_settled(order: Order, progress: Progress, seen: Seen) -> End | None:
     """Return the end of a workflow once its machine is in its final state, or None."""
     if progress.cancellation:
         # A machine that has fetched its secret is on its way into the ramdisk, and must be led out again.
@@ -388,7 +393,7 @@ def _ending(order: Order, progress: Progress, seen: Seen) -> End | None:
         settled = _lease_has_ended(progress, seen) and (not entered or _has_left(progress, seen))
         return _cancelled(progress) if settled and _node_is_back(order, progress, seen) else None
     if order.action is WorkflowType.DEPLOY and order.with_bcd:
-        return _joined(order, seen)
+        return _end_if_joined(order, seen)
     # `stay`: the operator wants the machine to remain in the ramdisk.
     if not _lease_has_ended(progress, seen) or not (order.stay or _has_left(progress, seen)):
         return None
@@ -402,7 +407,8 @@ def _ending(order: Order, progress: Progress, seen: Seen) -> End | None:
     return End(WorkflowState.SUCCEEDED, effects=(Effect.FORGET_NODE,) if order.all_disks else ())
 
 
-def _joined(order: Order, seen: Seen) -> End | None:
+def _end_if_joined(order: Order, seen: Seen) -> End | None:
+    """Return the end of a deployment once its system has joined and, for a mirror, has reported where its root is."""
     if not seen.joined or (order.mirror and seen.root_on_array is None):
         return None
     if order.mirror and not seen.root_on_array:
@@ -411,7 +417,7 @@ def _joined(order: Order, seen: Seen) -> End | None:
     return End(WorkflowState.SUCCEEDED)
 
 
-def _not_started(order: Order, progress: Progress) -> End:
+def _end_overdue_start(order: Order, progress: Progress) -> End:
     within = f"within {format_duration(_START_MS)}"
     if progress.cancellation:
         return _cancelled(progress, f"; the machine has not come back {within}: look at its console")
@@ -444,9 +450,10 @@ def _has_left(progress: Progress, seen: Seen) -> bool:
     if _runs(seen, SystemKind.NODE) or progress.power_checks:
         return True
     if seen.system is not None and seen.system.boot_id != progress.asked_boot_id:
-        return False
+        return False  # a ramdisk runs that was not told to leave
     if progress.leaving and seen.command is not None and seen.command.state is CommandState.SUCCEEDED:
         return True
+    # Without a confirmation, assume that it has left if nothing is connected after a while.
     timeout_ms = BOOT_MS if progress.cancellation else SILENCE_MS
     return seen.system is None and seen.now_ms >= progress.since_ms + timeout_ms
 
@@ -462,7 +469,7 @@ def _node_is_back(order: Order, progress: Progress, seen: Seen) -> bool:
 # switch port: a rented machine's port is moved out of the boot network before its workflow ends, even in failure
 
 
-def _before_ending(order: Order, progress: Progress, seen: Seen, end: End) -> Decision:
+def _postpone_end(order: Order, progress: Progress, seen: Seen, end: End) -> Decision:
     """Postpone `end` until `_return_port` has moved the switch port back, unless that is needless or impossible."""
     if end.state is WorkflowState.FAILED and not port_steps.may_be_at_boot(progress):
         return end
@@ -482,7 +489,8 @@ def _return_port(order: Order, progress: Progress, seen: Seen) -> Decision:
     After a failure, a ramdisk that still runs is powered off first, and the machine is not switched on again.
     """
     state, reason, message = progress.ending
-    has_failed, overdue = state == WorkflowState.FAILED, _is_overdue(order, progress, seen)
+    has_failed = state == WorkflowState.FAILED
+    overdue = _is_overdue(order, progress, seen)
     unfinished: Wait | GoTo | port_steps.Stuck | None = None
     if has_failed and not port_steps.is_returning(progress):
         unfinished = _stop_ramdisk(progress, seen)
@@ -499,7 +507,9 @@ def _return_port(order: Order, progress: Progress, seen: Seen) -> Decision:
     if has_failed:
         return End(WorkflowState.FAILED, reason, f"{message}; its switch port is the customer's, and it may be off")
     if state == WorkflowState.SUCCEEDED and order.action is WorkflowType.DEPLOY and order.with_bcd:
-        return _joined(order, seen) or (_not_started(order, progress) if overdue else Wait(due=seen.joined))
+        return _end_if_joined(order, seen) or (
+            _end_overdue_start(order, progress) if overdue else Wait(due=seen.joined)
+        )
     return End(WorkflowState(state), reason, message)
 
 
@@ -568,9 +578,9 @@ def _agent_forgotten(order: Order, progress: Progress, seen: Seen) -> End:
 def _may_have_written(step: Step, command: Command | None) -> bool:
     if step not in {Step.WIPE, Step.WRITE}:
         return False
-    if command is None:
+    if command is None:  # it no longer exists, so assume the worst
         return True
-    if not command.sent or command.reason.startswith("rejected-"):
+    if not command.sent or command.reason.startswith("rejected-"):  # the ramdisk has never run it
         return False
     if step is Step.WIPE:
         return command.reason not in _NOTHING_WIPED

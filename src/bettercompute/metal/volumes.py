@@ -57,6 +57,7 @@ def volume_names(read: Read) -> set[str]:
     table = read_table(read)
     partitions = table.partitions if table else ()
     names = {f"PARTUUID={partition.uuid}" for partition in partitions if partition.uuid}
+    # The offset 0 finds a file system that fills a disk without partitions.
     for start_bytes in {0, *(partition.start_bytes for partition in partitions)}:
         names.update(_file_system_names(_within(read, start_bytes)))
     return names
@@ -77,7 +78,7 @@ def why_small_sectors(read: Read) -> str:
     Its table and its EFI system partitions are recreated. Every other volume must work unchanged.
     """
     try:
-        with_large_sectors(read(0, MIB).ljust(MIB, b"\0"))
+        with_large_sectors(read(0, MIB).ljust(MIB, b"\0"))  # only to learn whether the table can be converted
     except ValueError as error:
         return str(error)
     table = read_table(read)
@@ -165,7 +166,7 @@ def _fat_has(read: Read, path: str) -> bool:
         stem, _, extension = name.partition(".")
         entries = (content[at : at + _FOLDER_ENTRY_BYTES] for at in range(0, len(content), _FOLDER_ENTRY_BYTES))
         short_name = f"{stem:8}{extension:3}".encode()
-        # Bit 3 marks the volume's label, which may be `EFI` too.
+        # An entry has 11 bytes of name, and then attributes. Their bit 3 marks the volume's label, which may be `EFI`.
         entry = next((entry for entry in entries if entry[:11] == short_name and not entry[11] & 8), None)
         if entry is None:
             return False

@@ -1,7 +1,7 @@
 """The requests and answers of `/v1/addresses`, `/v1/address-history` and the ports of a host.
 
 A floating address is a public IP address that belongs to a customer (its owner) and can be reassigned between that
-customer's instances. A host has "let go" of an address when it has confirmed that it no longer routes it. The upstream
+customer's instances. A host has released an address when it has confirmed that it no longer routes it. The upstream
 is the router or hosting provider that delivers the traffic to the hosts. The ledger is the record of what is billed.
 """
 
@@ -100,8 +100,6 @@ class AddressShape(Model):
     """When its owner got it."""
     block: BlockShape | None = None
     """Why the provider has null-routed it. Null: it has not."""
-    # The address was reassigned with `force`, so two hosts may announce it. With BGP, the new host wins by a shorter
-    # AS path. `warnings` says why traffic may still reach the old host.
     contested: bool = False
     """It was reassigned with `force`, and its previous host has not released it. Both hosts may announce it, so the new
     host announces it with a higher priority."""
@@ -142,7 +140,6 @@ class AddressUseShape(Model):
     """When the host was told to give the address to the instance."""
     until: Time | None
     """When the host released the address, or was declared lost. Null: neither has happened yet."""
-    # Here and in `port`, a block is the range of NAT source ports of one instance, and not a null route.
     last_port: int | None = None
     """The last port of the NAT range."""
     is_host_address: bool = False

@@ -34,6 +34,7 @@ TTL_MS_MAX = 3_660 * 24 * 3_600_000
 LABELS_MAX = 16
 NAME = r"^[A-Za-z0-9][A-Za-z0-9._@-]{0,62}$"
 
+# `OneOf` lists the values in the OpenAPI document. Its text names them as `module:NAME`, to be imported only then.
 RoleName = Annotated[str, OneOf("store.api_tokens:DEFAULT_LOGINS")]
 LoginName = Annotated[str, OneOf("store.api_tokens:LOGIN_NAMES")]
 
@@ -207,8 +208,7 @@ class MeShape(Model):
     volumes_incomplete: bool = False
     """The restored database may lack some of the customer's volumes, until the provider has scanned its storage
     pools."""
-    # True if a host's daemon is too old for these features. `check_hosts`, like `check_backups` below, is a query
-    # parameter of the request.
+    # `check_hosts` here, and `check_backups` below, are query parameters of the request.
     older_hosts: bool | None = None
     """Some hosts are too old to filter private networks, or to apply rules that name another firewall. Null unless the
     query has `check_hosts`."""
@@ -216,6 +216,5 @@ class MeShape(Model):
     """OpenStack's API lists the region among the customer's zones, as release 0.4.0 did."""
     backups_incomplete: bool | None = None
     """A restored database may lack backups, until the provider has scanned for them. Null without `check_backups`."""
-    # The customer keeps its earlier region name when the provider configures a new one.
     kept_region: str = ""
     """The region name that the customer keeps in OpenStack's API, if the provider has since configured another."""

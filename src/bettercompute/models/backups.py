@@ -2,8 +2,7 @@
 
 A store is one backup storage: an S3 bucket or a folder on a web server. Moves (migrations of instances) may pass
 through it too. A chain is a full backup with its incremental backups, and has one encryption key. A scan reads the
-manifests in a store and adopts the backups that the database does not know, that is, adds them to the database. The
-trial is the test of a store when it is added or changed.
+manifests in a store and adopts the backups that the database does not know, that is, adds them to the database.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ __all__ = [
 
 # The bounds are loose on purpose: the plan's own validation checks the range, and names the option and the fix.
 _Number = Annotated[int, Field(ge=0, le=MAX_BIGINT, strict=True)]
-_Long = Annotated[str, Field(max_length=MAX_REFERENCE_CHARS), Storable]
+_LongText = Annotated[str, Field(max_length=MAX_REFERENCE_CHARS), Storable]
 
 
 class StoreRequest(Body):
@@ -40,11 +39,11 @@ class StoreRequest(Body):
     """Up to 63 lower-case letters, digits, dots, hyphens and underscores."""
     kind: Annotated[Literal["s3", "signed-http", "http"], AnyCase]
     """`signed-http` is nginx with `secure_link`. With `http`, all hosts share one password."""
-    url: Secret[_Long]
+    url: Secret[_LongText]
     """The bucket or the folder, such as `https://s3.example.com/backups`."""
     recovery_key: Secret[Text]
     """An age public key. Every backup is encrypted to it too, so keep its secret half offline."""
-    login: Secret[_Long] = ""
+    login: Secret[_LongText] = ""
     """A reference to a secret. The secret is `ACCESS_KEY:SECRET_KEY` for `s3`, the key that signs links for
     `signed-http`, or `USER:PASSWORD` for `http`."""
     region: Text = "us-east-1"
@@ -58,9 +57,9 @@ class StoreRequest(Body):
 class StoreChange(Body):
     """A change of backup storage, which is then tested again. A field that is null keeps its value."""
 
-    url: Secret[_Long | None] = None
+    url: Secret[_LongText | None] = None
     """Where the backup storage is now. Its files must have been copied there."""
-    login: Secret[_Long | None] = None
+    login: Secret[_LongText | None] = None
     """Another secret reference. If only the secret's value has changed, this request is not needed."""
     region: Text | None = None
     """The region, if it is an S3 bucket."""

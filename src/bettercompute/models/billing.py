@@ -108,7 +108,6 @@ class PlanChange(Body):
     """The price of an hour, as a text such as `"0.008"`."""
     monthly: _Amount | None = None
     """The price of a month. If `hourly` is set too, this is the monthly cap."""
-    # Recreates a plan version that a database restore has lost, under its original number.
     as_version: Annotated[int, Field(ge=1, lt=1 << 31)] | None = None
     """After a database restore: recreate a lost version of the plan under this number, with the terms in this request.
     It goes on sale only if it is the newest version."""
@@ -431,8 +430,6 @@ class AcceptRequest(Body):
     """When these instances or addresses were really ordered or changed, if that was before their listed `since`."""
 
 
-# For a resource that its customer had deleted, and that a database restore has brought back: stops its billing at the
-# time of the original deletion.
 class EndRequest(Body):
     """A deleted resource that a database restore has brought back, and that you have deleted again."""
 

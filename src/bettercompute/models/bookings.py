@@ -1,9 +1,8 @@
 """Bookings of GPUs. See docs/gpus/bookings.md.
 
 A booking reserves GPUs on one or more nodes for a customer (its owner) for a period. Its share on one node is an
-allocation. A node "signs" a state when it confirms it in a signed report, and "may not keep" a booking when it might
-fail to provide the GPUs. A repair moves a booking from such nodes to others. A MIG part is a partition of an NVIDIA
-GPU, and a fabric is the fast network between GPU nodes.
+allocation. A booking is at risk if a node might fail to provide the GPUs, and a repair moves it from such nodes to
+others. A MIG part is a partition of an NVIDIA GPU, and a fabric is the fast network between GPU nodes.
 """
 
 from __future__ import annotations
@@ -95,7 +94,6 @@ class BookingRepairRequest(Body):
 class OutageShape(Model):
     """A period in which booked GPUs were unusable, and which does not count as delivered."""
 
-    # Null means that the outage counts for all GPUs, until the node reconnects and reports which were affected.
     device_id: str | None
     """The GPU that had a fault, or whose machine was down. Null: all GPUs count as affected, until the node reconnects
     and reports which ones were."""

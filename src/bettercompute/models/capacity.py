@@ -84,7 +84,6 @@ class LackShape(Model):
     """A sentence with the fix."""
     runtime: str
     """The runtime whose guests it concerns. Empty: all."""
-    # The kind of new instances that this missing requirement keeps off the host. Empty: it blocks nothing.
     closes: str
     """The new instances that the host cannot take because of this: `instances` means all, and `uefi`, `gpus` or
     `huge-pages` those that need that feature. Empty: it blocks nothing."""
@@ -176,7 +175,6 @@ class CapacityShape(Model):
     """How many bytes of disk are sold for each byte of space."""
     disk_size_bytes: int = 0
     """The size of the file system that holds the disks."""
-    # Cached images and deleted disks in the trash count as free, because the host removes them when it needs space.
     disk_free_bytes: int | None = None
     """The space that is really free on that file system. Cached images and deleted disks count as free, because the
     host removes them when it needs space. Null: its `bcd` is too old to report this."""
@@ -213,7 +211,6 @@ class CapacityList(Page[CapacityShape]):
 
     model_config = ConfigDict(use_attribute_docstrings=True)  # `Page` turns it off
 
-    # An opaque cursor that marks the state of the list at the time of this response.
     tag: str = ""
     """A cursor for the current state of the list. Pass the first page's `tag` as `since` to get only later changes."""
     whole: bool = True

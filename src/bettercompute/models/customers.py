@@ -1,8 +1,7 @@
 """Customers, their links for signing in, and their rented servers. See docs/customers/accounts.md.
 
 A customer is the `owner` of instances and the `tenant` of rented bare-metal machines. In the field descriptions, "it"
-is usually the customer. A shop is a billing system such as WHMCS that manages its own customers. "A customer's token
-gets none" means that the field is empty when the customer itself makes the request.
+is usually the customer. A shop is a billing system such as WHMCS that manages its own customers.
 """
 
 from __future__ import annotations
@@ -118,7 +117,7 @@ class CustomerShape(Model):
     """Its last suspension or resumption has been recorded on all its instances."""
     not_off: list[str]
     """While it is suspended: up to 100 instances whose hosts have not confirmed that they are off."""
-    # A day is closed once its costs are written to the billing ledger, so this amount leaves out the running day.
+    # A day is closed once its costs are written to the billing ledger.
     booked_amount: Exact
     """This month's total in the billing ledger: the closed days and the credits. The current day is not included."""
     currency: str

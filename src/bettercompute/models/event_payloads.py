@@ -136,7 +136,6 @@ class NodeLockedPayload(NodeForgottenPayload):
     """How long the lock lasts. Null: until it is lifted."""
 
 
-# The node had a higher generation of its spec than the database, so the spec was republished with a still higher one.
 class NodeSpecOvertakenPayload(_OfNode):
     """A node had a newer generation of its spec than the database, as happens after a database restore."""
 

@@ -37,7 +37,7 @@ def _refuse(why: str, path: _JsonPath = None) -> PydanticCustomError:
     return PydanticCustomError(UNSTORABLE, "{why}", {"why": why, "inside": "".join(reversed(parts))})
 
 
-def _check(text: str, path: _JsonPath = None) -> str:
+def _check_storable(text: str, path: _JsonPath = None) -> str:
     if "\x00" in text:
         raise _refuse(_NUL, path)
     try:
@@ -50,7 +50,7 @@ def _check(text: str, path: _JsonPath = None) -> str:
 def _check_id(text: str) -> str:
     if not text:
         raise _refuse("is empty")
-    if not _check(text).isprintable():
+    if not _check_storable(text).isprintable():
         raise _refuse("has a control character or a line break: an id is printable text on one line")
     return text
 
@@ -60,7 +60,7 @@ def _check_json(value: dict[str, Any]) -> dict[str, Any]:
     while pending:
         item, path, depth = pending.pop()
         if isinstance(item, str):
-            _check(item, path)
+            _check_storable(item, path)
         elif isinstance(item, float) and not math.isfinite(item):
             raise _refuse("is not a JSON number: send a finite one", path)
         elif isinstance(item, dict | list):
@@ -69,7 +69,7 @@ def _check_json(value: dict[str, Any]) -> dict[str, Any]:
             members = item.items() if isinstance(item, dict) else enumerate(item)
             for key, child in members:
                 if isinstance(key, str):
-                    _check(key, path)
+                    _check_storable(key, path)
                 pending.append((child, (path, key), depth + 1))
     return value
 
@@ -82,7 +82,7 @@ class Body(Model):
     model_config = ConfigDict(extra="forbid", defer_build=False)
 
 
-Storable = AfterValidator(_check)
+Storable = AfterValidator(_check_storable)
 """Checks that PostgreSQL can store a string. Unlike `Text`, it sets no length limit."""
 
 # Strip the whitespace that often surrounds a pasted name.
