@@ -153,17 +153,18 @@ class FleetCopy:
         visible: list[FleetNode] = []
         async for chunk in paced_slices(fleet_nodes, _NODES_PER_SLICE):
             # Narrow the chunk cheaply by the cached labels first. The database then makes the final decision.
-            label_sets = {text for text in {node.labels for node in chunk} if scope <= json.loads(text).items()}
-            in_scope = await label_scopes.within(
-                self._context.database, caller, [node.node_id for node in chunk if node.labels in label_sets]
-            )
+            label_texts = {node.labels for node in chunk}
+            matching_texts = {text for text in label_texts if scope <= json.loads(text).items()}
+            candidate_ids = [node.node_id for node in chunk if node.labels in matching_texts]
+            in_scope = await label_scopes.within(self._context.database, caller, candidate_ids)
             visible += [node for node in chunk if in_scope is None or node.node_id in in_scope]
-        return await _encoded(visible, self._hosts, in_use=self._in_use, level=CHANGES_LEVEL)
+        return await _encode_nodes(visible, self._hosts, in_use=self._in_use, level=CHANGES_LEVEL)
 
     async def _refresh(self) -> None:
         clock = self._context.world.clock
         began_ms = clock.monotonic_ms()
-        if self._tag_prefix and began_ms < self._stale_at_ms:
+        is_fresh = bool(self._tag_prefix) and began_ms < self._stale_at_ms
+        if is_fresh:
             return
         fleet_nodes, changed, with_new_inventory = await self._read_nodes()
         in_use = {
@@ -237,17 +238,19 @@ class FleetCopy:
     async def _encode(self, client_version: int | None) -> bytes:
         tag = f"{self._tag_prefix}.{self._version}"
         if client_version is None:
-            return await _encoded([*self._nodes.values()], self._hosts, tag=tag, in_use=self._in_use, level=WHOLE_LEVEL)
+            return await _encode_nodes(
+                [*self._nodes.values()], self._hosts, tag=tag, in_use=self._in_use, level=WHOLE_LEVEL
+            )
         changed = [
             self._nodes[node_id] for node_id, version in self._changed_in_version.items() if version > client_version
         ]
         gone = [node_id for node_id, version in self._deleted_in_version.items() if version > client_version]
-        return await _encoded(
+        return await _encode_nodes(
             changed, self._hosts, tag=tag, gone=gone, whole=False, in_use=self._in_use, level=CHANGES_LEVEL
         )
 
 
-async def _encoded(
+async def _encode_nodes(
     fleet_nodes: Sequence[FleetNode],
     known_hosts: Mapping[str, _Host],
     *,
@@ -257,6 +260,7 @@ async def _encoded(
     in_use: dict[str, bool],
     level: int,
 ) -> bytes:
+    """Return a `FleetShape` as JSON, compressed with gzip at `level`. Other requests run between its chunks."""
     label_indexes: dict[str, int] = {}
     row_texts, details_texts = [], []
     async for chunk in paced_slices(fleet_nodes, _NODES_PER_SLICE):

@@ -41,9 +41,10 @@ async def check_request(request: HTTPConnection) -> None:
         raise Bug(f"the route {route.path} declares no access: give it a parameter of a type from `callers`")
     caller = authenticated(request)
     for access in declared:
-        # The route is about to refuse this customer, although its role would suffice. If the path names an instance or
-        # booking of another customer, respond `not-found` instead, as every other route does.
-        if caller.owner is not None and caller.role >= min(access.role, Role.OPERATOR) and not access.takes(caller):
+        role_suffices = caller.role >= min(access.role, Role.OPERATOR)  # a customer never needs more than `OPERATOR`
+        # `access` is about to refuse this customer, because the route does not accept its kind. If the path names
+        # another customer's instance or booking, respond `not-found` instead, as every other route does.
+        if caller.owner is not None and role_suffices and not access.takes(caller):
             await _check_path_ids_visible(request, Scope(owner=caller.owner))
         await access(request)
     if request.scope["query_string"]:

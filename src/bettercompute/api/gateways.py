@@ -119,15 +119,16 @@ async def _detail(context: ApiContext, lease: GatewayLease) -> GatewayDetail:
     siblings = await leases.siblings_of(context.database, lease) if lease.draining else []
     processes = [lease, *siblings]
     live = [process for process in processes if process.live]
-    # The sessions of a dead process stay in the database for two minutes. If no process is live, the server may only
-    # have lost the database, so its sessions still count.
-    first, *others = (process.name for process in live or processes)
-    connected = await leases.held(context.database, name=first, siblings=others)
+    # The sessions of a dead process stay in the database for two minutes, and must not count. But if no process is
+    # live, the server may only have lost its connection to the database, so then none is taken for dead.
+    dead_names = [process.name for process in processes if not process.live] if live else []
+    counted_names = [process.name for process in live or processes]
+    connected = await leases.held(context.database, name=counted_names[0], siblings=counted_names[1:])
     moved = await leases.arrivals(
         context.database,
         name=lease.name,
         siblings=[sibling.name for sibling in siblings],
-        dead=[process.name for process in processes if live and not process.live],
+        dead=dead_names,
     )
     running = live or [lease]
     return GatewayDetail(

@@ -119,7 +119,7 @@ async def _expand(context: ApiContext, caller: Principal, id_kind: IdKind, text:
             Reason.NOT_FOUND,
             f"{prefix} is too short to find one of the {id_kind}: write at least {CHARACTERS_MIN} characters",
         )
-    if _PREFIX.fullmatch(prefix) is None:
+    if _PREFIX.fullmatch(prefix) is None:  # a full id, or no id at all
         return prefix if _FULL_ID.fullmatch(prefix) else text
     matches = await id_prefixes.find(context.database, id_kind, beginning=prefix, page_size=CANDIDATES_MAX + 1)
     visible = [

@@ -55,33 +55,34 @@ class _Once:
         The answer is stored, so it must hold no secret. `work` may run again after a deadlock. `has_password` is for
         a secret in the request that its model does not mark.
         """
-        key, principal = self._key, authenticated(self._request).name
+        key = self._key
+        caller_name = authenticated(self._request).name
         if key is None:
             return await self._database.retrying(work)
-        plain_digest = digest = hashlib.sha256(
-            self._request.url.path.encode() + b"\0" + await self._request.body()
-        ).digest()
+        plain_digest = hashlib.sha256(self._request.url.path.encode() + b"\0" + await self._request.body()).digest()
+        digest = plain_digest
         # With the plain digest, a reader of the database could brute-force a secret in the body.
         # So mix in the caller's token, which the database does not store.
         if has_password or await self._has_secret():
-            digest = hmac.digest(digest, self._request.headers["authorization"].encode(), "sha256")
+            digest = hmac.digest(plain_digest, self._request.headers["authorization"].encode(), "sha256")
 
-        async def claimed(transaction: Transaction) -> _Shape:
+        async def claim_and_work(transaction: Transaction) -> _Shape:
             # `former_sha256` also accepts the plain digest, which release 0.3.0 stored for the same request.
             stored = await idempotency.claim(
-                transaction, principal=principal, key=key, request_sha256=digest, former_sha256=plain_digest
+                transaction, principal=caller_name, key=key, request_sha256=digest, former_sha256=plain_digest
             )
             if stored is not None:
                 return shape.model_validate(stored)
             answer = await work(transaction)
             await idempotency.complete(
-                transaction, principal=principal, key=key, response=answer.model_dump(mode="json")
+                transaction, principal=caller_name, key=key, response=answer.model_dump(mode="json")
             )
             return answer
 
-        return await self._database.retrying(claimed)
+        return await self._database.retrying(claim_and_work)
 
     async def _has_secret(self) -> bool:
+        """Return whether the request fills a field that its model marks as secret."""
         model = body_of(self._request.scope["route"])
         body = await self._request.json() if model and await self._request.body() else None
         return isinstance(body, dict) and any(value and holds_secret(model, [name]) for name, value in body.items())
@@ -103,15 +104,15 @@ class _Once:
             # database stores the token's SHA-256.
             return hmac.digest(bytes.fromhex(salt), bearer, "sha256")[:size_bytes]
 
-        salted = _SaltedAnswer[shape]  # type: ignore[valid-type] # pydantic needs the class at run time
+        salted_shape = _SaltedAnswer[shape]  # type: ignore[valid-type] # pydantic needs the class at run time
 
         async def salt_and_work(transaction: Transaction) -> _SaltedAnswer[_Shape]:
             salt = self._ids.random_bytes(_SALT_BYTES).hex()
             secret = derive(salt)
             answer = await work(transaction, secret)
-            return salted(answer=answer, salt=salt, secret_sha256=hashlib.sha256(secret).hexdigest())
+            return salted_shape(answer=answer, salt=salt, secret_sha256=hashlib.sha256(secret).hexdigest())
 
-        stored = await self(salted, salt_and_work)
+        stored = await self(salted_shape, salt_and_work)
         secret = derive(stored.salt)
         if hashlib.sha256(secret).hexdigest() != stored.secret_sha256:
             raise refuse(

@@ -81,7 +81,7 @@ async def list_images(
     if backup_of is None:
         # Staff see all images. A caller who is neither staff nor a customer gets "", and sees only those without an
         # owner.
-        customer = None if caller.is_staff else caller.owner or ""
+        customer = None if caller.is_staff else (caller.owner or "")
         # `owner=` limits what the caller may see. `owned_by=` is the filter that the request asks for.
         page = await stored_images.list_page(
             database,
@@ -95,13 +95,13 @@ async def list_images(
     else:
         instance = await lookup.find(database, backup_of, scope)
         found = await stored_images.backups(database, instance.instance_id, of_any_owner=True)
-        if kind == "iso" or backups is False:
+        if kind == "iso" or backups is False:  # these filters exclude every backup
             page = []
         else:
-            later = [image for image in found if image.name > (after or "")]
+            after_cursor = [image for image in found if image.name > (after or "")]
             owned = [
                 image
-                for image in later
+                for image in after_cursor
                 if _passes_owner_filter(image, caller.owner) and _passes_owner_filter(image, owner)
             ]
             page = sorted(owned, key=lambda image: image.name)[:limit]
@@ -134,7 +134,7 @@ async def add_image(request: ImageRequest, context: Context, caller: callers.Ope
     if not _SHA256.fullmatch(request.sha256):
         raise refuse(Reason.BAD_REQUEST, "sha256 is not 64 hexadecimal digits: `sha256sum FILE` prints them")
     if request.name == RAMDISK_IMAGE:
-        await _check_ramdisk(context.database, caller, adds_ramdisk=request.format == RAMDISK_IMAGE)
+        await _check_may_change_ramdisk(context.database, caller, adds_ramdisk=request.format == RAMDISK_IMAGE)
     fields = request.model_dump(exclude={"sha256", "replace", "source", "if_sha256"})
     fields |= {"licences": sorted(set(request.licences)), "cloud_init": request.format != iso_files.FORMAT}
     if request.source is not None:
@@ -153,6 +153,7 @@ async def add_image(request: ImageRequest, context: Context, caller: callers.Ope
         return _shape(added, caller).model_copy(update={"was_rolled_back": was_rolled_back})
 
     shape = await once(ImageShape, work)
+    # Instances whose download of this file has failed get its new URL.
     await image_retries.retry_failed(context, image.sha256, asked_by=caller.name)
     return shape
 
@@ -164,7 +165,7 @@ async def get_image(
     caller: callers.AnyViewerOrCustomer,
 ) -> ImageShape:
     """Show an image or a backup. One that the list does not show to the caller is `not-found`."""
-    return await _read(context, context.database, name, caller)
+    return await _read_image(context, context.database, name, caller)
 
 
 @router.patch("/{name}/labels")
@@ -179,7 +180,7 @@ async def label_backup(
 
     async def work(transaction: Transaction) -> ImageShape:
         await labelling.label_backup(asker_of(context, caller), transaction, name, LabelChange(**request.model_dump()))
-        return await _read(context, transaction, name, caller)
+        return await _read_image(context, transaction, name, caller)
 
     return await once(ImageShape, work)
 
@@ -197,11 +198,11 @@ async def verify_image(
     await label_scopes.check_nodes(context.database, caller, [node_id] if node_id else [])
 
     async def work(transaction: Transaction) -> ImageShape:
-        await images.find(transaction, name, scope_of(caller))
+        await images.find(transaction, name, scope_of(caller))  # refuses an image that the caller may not see
         await verification.begin(context, transaction, name, asked_by=caller.name, node_id=node_id)
         backup = (await backups.of_images(transaction, [name]))[name]
         operation_id = operations.id_for_verification(name, verified_at_ms=backup.verified_at_ms)
-        return (await _read(context, transaction, name, caller)).model_copy(update={"operation_id": operation_id})
+        return (await _read_image(context, transaction, name, caller)).model_copy(update={"operation_id": operation_id})
 
     return await once(ImageShape, work)
 
@@ -215,13 +216,14 @@ async def publish_image(
     once: Once,
 ) -> ImageShape:
     """Turn a full backup into a template of its root disk. It is no backup of its instance after that."""
-    options, is_admin = templates.PublishOptions(**request.model_dump(exclude_unset=True)), caller.role >= Role.ADMIN
+    options = templates.PublishOptions(**request.model_dump(exclude_unset=True))
+    is_admin = caller.role >= Role.ADMIN
     if options.name == RAMDISK_IMAGE:
         raise refuse(Reason.BAD_REQUEST, "`ramdisk` names the system that machines boot: choose another name")
 
     async def work(transaction: Transaction) -> ImageShape:
         await templates.publish(context, transaction, name, options, asked_by=caller.name, is_admin=is_admin)
-        return await _read(context, transaction, options.name, caller)
+        return await _read_image(context, transaction, options.name, caller)
 
     return await once(ImageShape, work)
 
@@ -238,7 +240,7 @@ async def mark_image_checked(
 
     async def work(transaction: Transaction) -> ImageShape:
         await images.mark_checked(transaction, name, published_hash=request.published_hash)
-        return await _read(context, transaction, name, caller)
+        return await _read_image(context, transaction, name, caller)
 
     return await once(ImageShape, work)
 
@@ -247,11 +249,11 @@ async def mark_image_checked(
 async def roll_back_image(name: _Name, context: Context, caller: callers.Operator, once: Once) -> ImageShape:
     """Return to the previous build of an image. Later refreshes skip the current one, and instances keep theirs."""
     if name == RAMDISK_IMAGE:
-        await _check_ramdisk(context.database, caller, adds_ramdisk=True)
+        await _check_may_change_ramdisk(context.database, caller, adds_ramdisk=True)
 
     async def work(transaction: Transaction) -> ImageShape:
         await images.roll_back(context, transaction, name, asked_by=caller.name)
-        return await _read(context, transaction, name, caller)
+        return await _read_image(context, transaction, name, caller)
 
     return await once(ImageShape, work)
 
@@ -264,7 +266,7 @@ async def remove_image(
 ) -> None:
     """Remove an image, or delete a backup from its storage. Instances that were made from it are not affected."""
     if name == RAMDISK_IMAGE and caller.owner is None:
-        await _check_ramdisk(context.database, caller, adds_ramdisk=False)
+        await _check_may_change_ramdisk(context.database, caller, adds_ramdisk=False)
     await images.remove(context, name, removed_by=caller.name, customer=caller.owner)
 
 
@@ -272,7 +274,7 @@ def _passes_owner_filter(image: Image, owner: str | None) -> bool:
     return owner is None or image.owner == owner
 
 
-async def _check_ramdisk(queries: Queries, caller: Principal, *, adds_ramdisk: bool) -> None:
+async def _check_may_change_ramdisk(queries: Queries, caller: Principal, *, adds_ramdisk: bool) -> None:
     """Let only an admin change the ramdisk: a modified one could read and write every inspected disk."""
     stored = await stored_images.get(queries, RAMDISK_IMAGE)
     if caller.role < Role.ADMIN and (adds_ramdisk or (stored is not None and stored.format == RAMDISK_IMAGE)):
@@ -282,7 +284,7 @@ async def _check_ramdisk(queries: Queries, caller: Principal, *, adds_ramdisk: b
         )
 
 
-async def _read(context: ApiContext, queries: Queries, name: str, caller: Principal) -> ImageShape:
+async def _read_image(context: ApiContext, queries: Queries, name: str, caller: Principal) -> ImageShape:
     image, source = await images.find(queries, name, scope_of(caller))
     backup = (await _backup_shapes(queries, [name], caller)).get(name)
     return _shape(
@@ -303,18 +305,18 @@ def _shape(
     backup: BackupShape | None = None,
     customer_tokens: Collection[str] = (),
 ) -> ImageShape:
-    is_provider = caller.is_staff
-    shows_backup_details = is_provider or not image.is_template
+    is_staff = caller.is_staff
+    shows_backup_details = is_staff or not image.is_template
     return ImageShape(
         name=image.name,
-        url=without_query(image.url) if is_provider else None,
+        url=without_query(image.url) if is_staff else None,
         sha256=image.sha256.hex(),
         format=image.format,
         firmware=image.firmware,
         owner=image.owner,
         disk_bytes=image.disk_bytes,
         created_at=rfc3339(image.created_at_ms),
-        created_by=image.created_by if is_provider else None,
+        created_by=image.created_by if is_staff else None,
         backup_of=image.backup_of,
         backup_of_name=None if source is None else source.entry.name,
         backup_of_title=source.entry.title if source is not None and source.entry.owner == image.owner else "",
@@ -325,8 +327,8 @@ def _shape(
         title=image.title,
         default_user=image.default_user,
         x86_level=image.x86_level,
-        source=_source_shape(image) if is_provider and image.source_url else None,
-        previous_sha256=image.previous.sha256.hex() if is_provider and image.previous else None,
+        source=_source_shape(image) if is_staff and image.source_url else None,
+        previous_sha256=image.previous.sha256.hex() if is_staff and image.previous else None,
         os=image.os,
         licences=list(image.licences),
         template=image.is_template,
@@ -351,10 +353,10 @@ def _source_shape(image: Image) -> ImageSourceShape:
 async def _backup_shapes(queries: Queries, names: Sequence[str], caller: Principal) -> dict[str, BackupShape]:
     found = await backups.of_images(queries, names)
     verdicts = await restorable.assess_chains(queries, found)
-    return {name: _backup_shape(backup, verdicts[name], is_provider=caller.is_staff) for name, backup in found.items()}
+    return {name: _backup_shape(backup, verdicts[name], is_staff=caller.is_staff) for name, backup in found.items()}
 
 
-def _backup_shape(backup: Backup, verdict: restorable.ChainStatus, *, is_provider: bool) -> BackupShape:
+def _backup_shape(backup: Backup, verdict: restorable.ChainStatus, *, is_staff: bool) -> BackupShape:
     if verdict.damage:
         state = "damaged"
     elif backup.verified_at_ms:
@@ -364,13 +366,13 @@ def _backup_shape(backup: Backup, verdict: restorable.ChainStatus, *, is_provide
     return BackupShape(
         state="verifying" if backup.verify_command_id else state,
         restorable=verdict.is_restorable,
-        message="; ".join(filter(None, (verdict.problem, backup.verify_message))) if is_provider else "",
+        message="; ".join(filter(None, (verdict.problem, backup.verify_message))) if is_staff else "",
         incremental=backup.manifest.incremental,
         why_whole=backup.manifest.why_whole,
         consistency="quiesced" if backup.manifest.quiesced else "crash-consistent",
         encrypted=bool(backup.manifest.recipient),
         plan=backup.order.plan or None,
-        store=backup.store if is_provider else None,
-        backup_id=backup.backup_id if is_provider else None,
+        store=backup.store if is_staff else None,
+        backup_id=backup.backup_id if is_staff else None,
         verified_at=rfc3339(backup.verified_at_ms),
     )

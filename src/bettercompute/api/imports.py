@@ -98,7 +98,8 @@ async def begin_import(
             existed=existed,
             warnings=warnings,
             upstream_macs={
-                str(lease.network_address): binding and binding.mac_address for lease, binding in bindings.items()
+                str(lease.network_address): binding.mac_address if binding else None
+                for lease, binding in bindings.items()
             },
         )
 
@@ -111,12 +112,12 @@ def _repeated(request: ImportRequest) -> import_options.RepeatedRequest:
     stated = request.model_dump(exclude_unset=True, exclude_none=True, exclude={"seed", *request.from_source})
     # As in a first request, an empty owner or plan counts as omitted.
     # With a plan, `vcpus` and `memory_bytes` also count as omitted if they have their default values.
-    unset = {name for name in ("owner", "plan") if not stated.get(name)}
+    omitted = {name for name in ("owner", "plan") if not stated.get(name)}
     if request.plan:
         sizes = settings_of(request, sized_by_plan=True)
-        unset |= {name for name in ("vcpus", "memory_bytes") if getattr(sizes, name) is None}
+        omitted |= {name for name in ("vcpus", "memory_bytes") if getattr(sizes, name) is None}
     return import_options.RepeatedRequest(
-        stated={name: value for name, value in stated.items() if name not in unset},
+        stated={name: value for name, value in stated.items() if name not in omitted},
         placing=placement_constraints_of(request),
         addresses=request.addresses,
     )

@@ -38,17 +38,17 @@ class AnonymousQueue:
     """Lets callers without a token use one database connection, one after the other."""
 
     def __init__(self) -> None:
-        self._places = asyncio.Semaphore(WAITING_CALLERS_MAX)
+        self._queue_slots = asyncio.Semaphore(WAITING_CALLERS_MAX)
         self._running = asyncio.Lock()
 
     @contextlib.asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:
         """Wait for this caller's turn, or refuse it if too many wait."""
-        if self._places.locked():
+        if self._queue_slots.locked():
             raise refuse(
                 Reason.RATE_LIMITED, f"{WAITING_CALLERS_MAX} callers wait for the script: try again", pushback_ms=1000
             )
-        async with self._places, self._running:
+        async with self._queue_slots, self._running:
             yield
 
 
@@ -85,9 +85,10 @@ async def installer(
         raise refuse(Reason.BAD_REQUEST, f"{shown(websocket_url)} is not a WebSocket's URL: write wss://HOST:PORT")
     if proxy_ca_file and not (proxy_ca_file.startswith("/") and proxy_ca_file.isprintable()):
         raise refuse(Reason.BAD_REQUEST, f"{shown(proxy_ca_file)}: name the CA by its absolute path on the machine")
+    release_keys = release_key and tuple(public_key_from_pem(pem.encode(), name="release_key") for pem in release_key)
     choices: dict[str, Any] = {
         "allow_root": allow_root,
-        "release_keys": release_key and tuple(public_key_from_pem(k.encode(), name="release_key") for k in release_key),
+        "release_keys": release_keys,
         "websocket_url": websocket_url,
         "proxy_ca_file": proxy_ca_file,
     }
@@ -105,6 +106,7 @@ async def installer(
 @router.get("/install.sh", response_class=PlainTextResponse)
 async def install_script(request: Request, context: Context) -> PlainTextResponse:
     """Return the install script with the choices under `[install]`. It needs no token."""
-    async with request.app.state.install_script.turn():
+    queue: AnonymousQueue = request.app.state.install_script
+    async with queue.turn():
         found = await compose(context.database, context.install, gateway_urls=context.join_endpoint.gateway_urls)
     return PlainTextResponse(found.script, headers={"cache-control": "no-store"})

@@ -44,7 +44,7 @@ _PAGE_ROWS: Final = 2_000
 
 _TRANSITIONAL_STATES: Final = (State.STARTING, State.STOPPING, State.DELETING)
 # The timeline's text for each audit action.
-_REQUESTS: Final = {
+_TEXT_BY_ACTION: Final = {
     **{f"instance.{verb}": f"asked to {verb} it" for verb in ("start", "stop", "restart", "rebuild", "delete")},
     "instance.create": "created it",
     "instance.import": "began to import it",
@@ -111,22 +111,20 @@ async def get_instance_table(
         database, since=since_transaction, owner=owner, after=after or "", page_size=_PAGE_ROWS
     )
     visible = await _visible_rows(database, caller, page)
-    offline = await instance_views.hosts_away(database, owner=owner) if owner and not caller.self_service else {}
+    offline_hosts = await instance_views.hosts_away(database, owner=owner) if owner and not caller.self_service else {}
     live = [(row, messages.InstanceSpec.FromString(row.entry)) for row in visible if row.state != "deleted"]
-    transferred = (
-        await transfers.list_transferred_from(database, owner, since=since_transaction)
-        if owner and since_transaction is not None
-        else []
-    )
+    gone = [row.instance_id for row in visible if row.state == "deleted"]
+    if owner and since_transaction is not None:  # the page lacks an instance that now belongs to another customer
+        gone += await transfers.list_transferred_from(database, owner, since=since_transaction)
     return InstanceTable(
         tag=str(horizon),
         whole=since_transaction is None,
         next=next_cursor(page, _PAGE_ROWS, lambda last: last.instance_id),
-        gone=[row.instance_id for row in visible if row.state == "deleted"] + transferred,
+        gone=gone,
         instances=[_row(row._replace(node_id="") if caller.self_service else row, spec) for row, spec in live],
         gpus={row.instance_id: len(spec.device_ids) for row, spec in live if spec.device_ids},
         titles={row.instance_id: spec.title for row, spec in live if spec.title},
-        hosts_away={node_id: rfc3339(since_ms) for node_id, since_ms in offline.items()},
+        hosts_away={node_id: rfc3339(since_ms) for node_id, since_ms in offline_hosts.items()},
         null_routed={
             row.instance_id: [block.prefix for block in own_blocks]
             for row, spec in live
@@ -173,7 +171,8 @@ async def list_instance_timeline(
     limit: Limit = PAGE_ROWS,
 ) -> Page[TimelineEntry]:
     """List an instance's changes of state and settings, and the requests for them, the newest first."""
-    database, instance_id, before = context.database, instance.instance_id, after or audit.NEWEST
+    database, instance_id = context.database, instance.instance_id
+    before = after or audit.NEWEST  # the list runs backwards in time
     changes = await instance_views.events(database, instance_id=instance_id, before=before, page_size=limit)
     # Events and audit entries both have time-ordered UUIDv7 ids, so one id is the cursor of both.
     # None marks a hidden item, which still counts towards the page size and the cursor.
@@ -252,8 +251,9 @@ def _duplicates_audit_entry(change: Change) -> bool:
 
 
 def _event_entry(change: Change, caller: Principal) -> TimelineEntry:
-    payload, is_state = change.payload, "state" in change.payload
-    if is_state:
+    payload = change.payload
+    is_state_change = "state" in payload
+    if is_state_change:
         text = f"{payload['state']}: {payload['reason']}" if payload.get("reason") else payload["state"]
     else:
         text = describe_instance(payload, name="it")
@@ -263,7 +263,7 @@ def _event_entry(change: Change, caller: Principal) -> TimelineEntry:
     return TimelineEntry(
         at=rfc3339(change.at_ms),
         source="event",
-        type=EVENT_INSTANCE_CHANGED if is_state else EVENT_INSTANCE_SETTINGS_CHANGED,
+        type=EVENT_INSTANCE_CHANGED if is_state_change else EVENT_INSTANCE_SETTINGS_CHANGED,
         text=text,
         details={key: value for key, value in payload.items() if key not in hidden},
     )
@@ -288,7 +288,7 @@ def _audit_entry(entry: audit.Entry, caller: Principal) -> TimelineEntry:
         kind = details.get("name") or details.get("op")
         request = f"opened a tunnel ({kind})" if kind else "opened a tunnel"
     else:
-        request = _REQUESTS.get(entry.action)
+        request = _TEXT_BY_ACTION.get(entry.action)
     text = f"{actor_of(entry)} {request}" if request and entry.outcome == "done" else describe_entry(entry)
     return TimelineEntry(at=rfc3339(entry.at_ms), source="audit", type=entry.action, text=text, details=details)
 

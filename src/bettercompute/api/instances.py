@@ -145,7 +145,7 @@ router = APIRouter(prefix="/v1/instances", tags=["instances"])
 usage_router = APIRouter(prefix="/v1/usage", tags=["instances"])
 
 # By an instance's `reason`: the message that customers and shops see instead of the one for staff.
-_FOR_CUSTOMERS: Final = {
+_CUSTOMER_MESSAGES: Final = {
     POWER_CUT: "the guest did not shut down in time, so its power was cut: support can give it more time",
     DISK_FULL: "the guest is paused, and goes on by itself without losing data when we have freed space",
     DISK_FULL_PENDING: "the guest is paused, and its last change waits: both go on when we have freed space",
@@ -179,11 +179,11 @@ _InstanceId = Annotated[
 ]
 
 
-async def _visible(instance_id: _InstanceId, context: Context, request: HTTPConnection) -> Instance:
+async def _find_visible_instance(instance_id: _InstanceId, context: Context, request: HTTPConnection) -> Instance:
     return await lookup.find(context.database, instance_id, scope_of(authenticated(request)))
 
 
-VisibleInstance = Annotated[Instance, Depends(_visible)]
+VisibleInstance = Annotated[Instance, Depends(_find_visible_instance)]
 """The instance that the path names by id, name or the beginning of its id. Another customer's is `not-found`."""
 
 # Use a Literal, not the enum: otherwise the OpenAPI document would have two schemas named State.
@@ -286,7 +286,7 @@ async def create_instance(
             attach=tuple(OrderedVolume(**volume.model_dump()) for volume in request.attach),
         ),
     )
-    return await once(InstanceShape, _shaped(work, caller))
+    return await once(InstanceShape, _returning_shape(work, caller))
 
 
 @router.get("/{instance_id}")
@@ -307,6 +307,7 @@ async def update_instance(
     why: WhyQuery = "",
 ) -> InstanceShape:
     """Change the plan, sizes, volumes, rules, limits, protection, suspension or the backup plan."""
+    # The route admits a customer who is suspended at its spending limit, but only to delete.
     if caller.suspended and not _only_deletes(request):
         raise refuse_suspended(caller)
     requester = asker_of(context, caller, why=why, over_quota=request.over_quota)
@@ -342,7 +343,7 @@ async def update_instance(
         )
         return await update(transaction)
 
-    return await once(InstanceShape, _shaped(work, caller))
+    return await once(InstanceShape, _returning_shape(work, caller))
 
 
 @router.patch("/{instance_id}/labels")
@@ -356,7 +357,7 @@ async def label_instance(
     """Change the title or the labels. Nothing restarts, and the name stays. It needs no self-service."""
     change = LabelChange(**request.model_dump())
     work = partial(labelling.label_instance, asker_of(context, caller), instance=instance, change=change)
-    return await once(InstanceShape, _shaped(work, caller))
+    return await once(InstanceShape, _returning_shape(work, caller))
 
 
 @router.delete("/{instance_id}")
@@ -377,7 +378,7 @@ async def delete_instance(
             await expire_backups(transaction, instance.instance_id, days=keep_backups_days)
         return deleted
 
-    return await context.database.retrying(_shaped(work, caller))
+    return await context.database.retrying(_returning_shape(work, caller))
 
 
 @router.post("/{instance_id}/start")
@@ -433,7 +434,7 @@ async def change_instance_media(
         restart=request.restart,
         options=GuestOptions(isos=request.isos),
     )
-    return await once(InstanceShape, _shaped(work, caller))
+    return await once(InstanceShape, _returning_shape(work, caller))
 
 
 @router.post("/{instance_id}/rules")
@@ -447,7 +448,7 @@ async def set_instance_rules(
     """Replace its own inbound rules. Unlike a PATCH, this is open to customers without self-service."""
     settings = Settings(allow=request.allow)
     work = partial(lifecycle.update, asker_of(context, caller), instance=instance, settings=settings, restart=False)
-    return await once(InstanceShape, _shaped(work, caller))
+    return await once(InstanceShape, _returning_shape(work, caller))
 
 
 @router.post("/{instance_id}/rebuild")
@@ -478,7 +479,7 @@ async def rebuild_instance(
         ends_ssh_password=bool(body.ssh_keys or body.ssh_key_names) or "ssh_password" in body.model_fields_set,
         hostname=body.hostname,
     )
-    return await once(InstanceShape, _shaped(work, caller))
+    return await once(InstanceShape, _returning_shape(work, caller))
 
 
 @router.post("/{instance_id}/rebuild/cancel")
@@ -487,7 +488,7 @@ async def cancel_instance_rebuild(
 ) -> InstanceShape:
     """Ask the host to stop a rebuild. It has stopped when `rebuilding` is false and `rebuilds` has decreased."""
     work = partial(reinstalls.cancel_rebuild, asker_of(context, caller), instance=instance)
-    return await once(InstanceShape, _shaped(work, caller))
+    return await once(InstanceShape, _returning_shape(work, caller))
 
 
 @router.post("/{instance_id}/snapshots")
@@ -503,7 +504,7 @@ async def take_instance_snapshot(
     work = partial(
         lifecycle.snapshot, asker_of(context, caller, over_quota=body.over_quota), instance=instance, name=body.name
     )
-    return await once(InstanceShape, _shaped(work, caller))
+    return await once(InstanceShape, _returning_shape(work, caller))
 
 
 @router.delete("/{instance_id}/snapshots/{name}")
@@ -515,7 +516,7 @@ async def remove_instance_snapshot(
 ) -> InstanceShape:
     """Remove a snapshot. Its disk space is free when the host has confirmed that."""
     work = partial(lifecycle.remove_snapshot, asker_of(context, caller), instance=instance, name=name)
-    return await context.database.retrying(_shaped(work, caller))
+    return await context.database.retrying(_returning_shape(work, caller))
 
 
 @router.post("/{instance_id}/revert")
@@ -528,7 +529,7 @@ async def revert_instance(
 ) -> InstanceShape:
     """Revert the disks to a snapshot, which is kept. A guest that runs is restarted."""
     work = partial(lifecycle.revert, asker_of(context, caller), instance=instance, name=request.snapshot)
-    return await once(InstanceShape, _shaped(work, caller))
+    return await once(InstanceShape, _returning_shape(work, caller))
 
 
 @router.post("/{instance_id}/revert/cancel")
@@ -537,7 +538,7 @@ async def cancel_instance_revert(
 ) -> InstanceShape:
     """Give up a revert that has failed. The disks are as they were, and the snapshot stays."""
     work = partial(lifecycle.cancel_revert, asker_of(context, caller), instance=instance)
-    return await once(InstanceShape, _shaped(work, caller))
+    return await once(InstanceShape, _returning_shape(work, caller))
 
 
 @router.post("/{instance_id}/password")
@@ -549,22 +550,23 @@ async def set_instance_password(
     request: PasswordRequest | None = None,
 ) -> PasswordShape:
     """Set a new password, by default a random one. cloud-init sets root's with a restart, and the agent any other."""
-    requester, request = asker_of(context, caller), request or PasswordRequest()
+    requester = asker_of(context, caller)
+    request = request or PasswordRequest()
     user = request.user or default_user(instance.entry)
     if not needs_guest_agent(instance.entry, user):
         work = partial(lifecycle.set_password, requester, instance=instance)
         return await _with_password(work, context, caller, once, chosen=request.password)
     password = request.password or mixed_password(context.world.ids.random_bytes)
 
-    async def send(transaction: Transaction) -> InstanceShape:
+    async def set_by_agent(transaction: Transaction) -> InstanceShape:
         command_id = await passwords.set_by_agent(requester, transaction, instance, user=user, password=password)
-        sent = {
+        agent_fields = {
             "operation_id": operations.id_for_password_change(command_id, instance.instance_id),
             "password_by_agent": True,
         }
-        return (await shape_of(transaction, instance, caller)).model_copy(update=sent)
+        return (await shape_of(transaction, instance, caller)).model_copy(update=agent_fields)
 
-    return await _reveal_password_once(send, once, user=user, password=password)
+    return await _reveal_password_once(set_by_agent, once, user=user, password=password)
 
 
 @router.post("/{instance_id}/rescue")
@@ -587,7 +589,7 @@ async def rescue_instance(
         ssh_key_names=request.ssh_key_names,
     )
     if request.off:
-        return PasswordShape(**dict(await once(InstanceShape, _shaped(work, caller))))
+        return PasswordShape(**dict(await once(InstanceShape, _returning_shape(work, caller))))
     return await _with_password(work, context, caller, once)
 
 
@@ -618,7 +620,7 @@ async def list_usage(
         instance_id=instance_id,
         from_day=from_day or date.min,
         until_day=until or date.max,
-        after=_usage_cursor(after),
+        after=_parse_usage_cursor(after),
         page_size=limit,
     )
     # A shared row is the day of a transfer. It includes the former owner's usage, so customers do not see it.
@@ -646,7 +648,7 @@ async def build_instance_shapes(queries: Queries, found: Sequence[Instance], cal
         if instance.entry.plan and caller.is_staff
     }
     plan_versions = await stored_catalog.plan_versions(queries, versions)
-    titles = await sites.titles(queries)
+    site_titles = await sites.titles(queries)
     default_users = await stored_images.default_users(
         queries, {logins.booted_image(instance.entry) for instance in found}
     )
@@ -654,9 +656,10 @@ async def build_instance_shapes(queries: Queries, found: Sequence[Instance], cal
     pending = await _pending_changes(queries, found, caller)
     shapes = []
     for instance in found:
-        spec, member = instance.entry, backup_plan_members.get(instance.instance_id)
+        spec = instance.entry
+        member = backup_plan_members.get(instance.instance_id)
         shape = instance_shape(instance, caller, workflows.get(instance.instance_id), member)
-        shape.location = titles.get(instance.site, instance.site)
+        shape.location = site_titles.get(instance.site, instance.site)
         shape.pending_change = pending.get(instance.instance_id)
         login = logins.of_instance(spec, image_user=default_users.get(logins.booted_image(spec), ""))
         shape.login = LoginShape.model_validate(login, from_attributes=True)
@@ -693,7 +696,8 @@ def may_see_history_at(caller: Principal, instance: Instance, at_ms: int | None)
 
 def workflow_shape(workflow: Workflow, caller: Principal) -> WorkflowShape:
     """Return a backup or a migration as the caller sees it."""
-    disks, move = copies.of(workflow), MoveData.of(workflow.data)
+    disks = copies.of(workflow)
+    move = MoveData.of(workflow.data)  # for a backup, its fields have their defaults
     backup = BackupData.of(workflow.data) if workflow.type == backups.TYPE else None
     return WorkflowShape(
         workflow_id=workflow.workflow_id,
@@ -727,7 +731,9 @@ def instance_shape(
     # `shown_state` and `steady_state` hide the `starting` or `stopping` of a change that needs no restart. Clients up
     # to 0.3.0 (`waits_by_state`) get the raw state, because they take `running` as the host's confirmation.
     state = instance.state if caller.waits_by_state else instance.shown_state
+    # While such a change is hidden, `state_since` must not move either.
     steady_since_ms = instance.steady_since_ms if state is instance.steady_state else None
+    boot_volume_id = spec.pool.boot_volume_id
     return InstanceShape(
         instance_id=spec.instance_id,
         name=spec.name,
@@ -735,7 +741,7 @@ def instance_shape(
         state=state,
         confirmed=instance.state not in (State.STARTING, State.STOPPING, State.DELETING),
         reason=instance.reason,
-        message=instance.message if caller.is_staff else _FOR_CUSTOMERS.get(instance.reason, ""),
+        message=instance.message if caller.is_staff else _CUSTOMER_MESSAGES.get(instance.reason, ""),
         state_since=rfc3339(steady_since_ms or instance.state_since_ms),
         node_id="" if caller.sees_no_host else instance.node_id,
         allocation_id=spec.allocation_id,
@@ -751,7 +757,7 @@ def instance_shape(
         memory_bytes=spec.memory_bytes,
         disk_bytes=spec.root_disk_bytes,
         volumes=_volume_shapes(spec),
-        boot_volume=_volume_shape(spec, key, spec.root_disk_bytes) if (key := spec.pool.boot_volume_id) else None,
+        boot_volume=_volume_shape(spec, boot_volume_id, spec.root_disk_bytes) if boot_volume_id else None,
         disk_beyond_plan_bytes=spec.disk_beyond_plan_bytes,
         takes_volumes=bool(spec.pool.name),
         allow=rules.allow_texts(spec.network_policy),
@@ -893,7 +899,8 @@ def inbound_shape(open_ports: inbound.Inbound) -> InboundShape:
 
 
 def _import_shape(instance: Instance) -> ImportShape:
-    imported, ready = instance.entry.imported, imports.is_ready(instance.entry, reported=instance.reported)
+    imported = instance.entry.imported
+    ready = imports.is_ready(instance.entry, reported=instance.reported)
     return ImportShape(source_uuid=imported.source_uuid, ready=ready, finished=imported.finished)
 
 
@@ -1018,7 +1025,7 @@ def _only_deletes(request: SettingsRequest) -> bool:
     return given.keys() <= {"remove_volumes", "leave", "delete_protection"} and not request.delete_protection
 
 
-def _shaped(
+def _returning_shape(
     work: Callable[[Transaction], Awaitable[Instance]], caller: Principal
 ) -> Callable[[Transaction], Awaitable[InstanceShape]]:
     """Wrap `work` so that it returns its instance as the caller sees it."""
@@ -1034,7 +1041,7 @@ def _lifecycle_work(
 ) -> Callable[[Transaction], Awaitable[InstanceShape]]:
     given = {} if request is None else request.model_dump(exclude_none=True)
     requester = asker_of(context, caller, over_quota=given.pop("over_quota", False))
-    return _shaped(partial(lifecycle.change, requester, instance=instance, verb=verb, **given), caller)
+    return _returning_shape(partial(lifecycle.change, requester, instance=instance, verb=verb, **given), caller)
 
 
 async def _with_password(
@@ -1048,8 +1055,8 @@ async def _with_password(
     """Call `work` with the `shadow_hash` of a chosen or random root password, and add the password to the response."""
     random_bytes = context.world.ids.random_bytes
     password = new_password(random_bytes) if chosen is None else chosen_password(chosen, random_bytes)
-    hashed = _shaped(partial(work, shadow_hash=password.shadow_hash), caller)
-    return await _reveal_password_once(hashed, once, user=ROOT, password=password.text)
+    work_with_hash = _returning_shape(partial(work, shadow_hash=password.shadow_hash), caller)
+    return await _reveal_password_once(work_with_hash, once, user=ROOT, password=password.text)
 
 
 async def _reveal_password_once(
@@ -1058,14 +1065,14 @@ async def _reveal_password_once(
     """Add the password only after the response has been stored, so that a repeated request does not get it."""
     answers: list[InstanceShape] = []
 
-    async def noted(transaction: Transaction) -> InstanceShape:
+    async def work_and_remember(transaction: Transaction) -> InstanceShape:
         answers.append(await work(transaction))
         return answers[-1]
 
-    answer = await once(InstanceShape, noted)
+    answer = await once(InstanceShape, work_and_remember)
     # For a repeated request, `once` returns the stored response, which is not an object that `work` has just built.
-    is_first = bool(answers) and answers[-1] is answer
-    return PasswordShape(**dict(answer), user=user, password=password if is_first else None)
+    is_first_request = bool(answers) and answers[-1] is answer
+    return PasswordShape(**dict(answer), user=user, password=password if is_first_request else None)
 
 
 async def _usage_shapes(queries: Queries, page: Sequence[DayOfUsage], *, now_ms: int) -> list[UsageShape]:
@@ -1091,7 +1098,7 @@ async def _usage_shapes(queries: Queries, page: Sequence[DayOfUsage], *, now_ms:
     return shapes
 
 
-def _usage_cursor(text: str | None) -> tuple[str, date]:
+def _parse_usage_cursor(text: str | None) -> tuple[str, date]:
     if text is None:
         return "", date.min
     instance_id, _, day = text.partition("_")

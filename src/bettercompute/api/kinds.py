@@ -55,6 +55,7 @@ async def list_kinds(
     _: callers.AnyViewerOrCustomer,
 ) -> list[KindShape]:
     """List the kinds of command that can be run."""
+    # `RELEASE_KINDS` upgrade or downgrade the daemon.
     return [_shape(kind) for kind in KINDS.values() if kind.name not in RELEASE_KINDS and not kind.internal]
 
 

@@ -59,12 +59,14 @@ async def rollouts_within(
     ids_in_scope = await rollouts.within(
         queries, scope, [rollout.rollout_id for rollout in found if rollout.type not in ON_MACHINES]
     )
-    # A rollout that `follows` a selector gains nodes later, so its selector must be in scope, not just its nodes.
-    return [
-        rollout
-        for rollout in found
-        if (rollout.rollout_id in ids_in_scope if rollout.follows is None else stays_within(rollout.follows, scope))
-    ]
+
+    def is_in_scope(rollout: rollouts.StoredRollout) -> bool:
+        if rollout.follows is None:
+            return rollout.rollout_id in ids_in_scope
+        # A rollout that follows a selector gains nodes later, so its selector must be in scope, not just its nodes.
+        return stays_within(rollout.follows, scope)
+
+    return list(filter(is_in_scope, found))
 
 
 async def check_rollout(queries: Queries, caller: Principal, rollout_id: str) -> None:
@@ -73,7 +75,8 @@ async def check_rollout(queries: Queries, caller: Principal, rollout_id: str) ->
         return
     found = await rollouts.get(queries, rollout_ids=[rollout_id])
     rollout = found[0] if found else None
-    if rollout is not None and rollout.follows is not None and caller.owner is None:
+    is_staff = caller.owner is None  # a customer falls through to `check_nodes`, which refuses it
+    if rollout is not None and rollout.follows is not None and is_staff:
         # This rollout follows a selector, so nodes that match later join it. Check the selector, not the nodes.
         if not stays_within(rollout.follows, requirements(caller)):
             raise refuse(
@@ -86,7 +89,7 @@ async def check_rollout(queries: Queries, caller: Principal, rollout_id: str) ->
         raise refuse(Reason.ACCESS_DENIED, f"the token of {caller.name} is limited to labels, and sees no machines")
     node_ids = await rollouts.subjects(queries, rollout_id=rollout_id)
     # Retention deletes a rollout's nodes before the rollout.
-    if rollout is not None and not node_ids and caller.owner is None:
+    if rollout is not None and not node_ids and is_staff:
         raise refuse(Reason.ACCESS_DENIED, f"rollout {rollout_id} ended long ago, and is being deleted")
     # The id may still be a plain batch's: a run begun by an older CLI becomes a rollout only when it is resumed.
     await check_nodes(queries, caller, node_ids or await commands.nodes_of_batch(queries, batch_id=rollout_id))

@@ -86,11 +86,12 @@ async def list_ledger(
     if from_day is not None and until is not None and until <= from_day:
         raise refuse(Reason.BAD_REQUEST, f"until ({until}) is the day after the last one: give one after {from_day}")
     if month is not None:
-        until = charges.month_after(from_day := _first_day(month))
-    if (scope := narrowed(caller, owner)) is None:
+        from_day = _first_day(month)
+        until = charges.month_after(from_day)
+    if (scope := narrowed(caller, owner)) is None:  # the caller may not see that owner
         return Page(items=[], next=None)
     # Both are (day, position). The page that is returned maps positions to lines.
-    start = max(_cursor(after), (from_day or date.min, 0))
+    start = max(_parse_cursor(after), (from_day or date.min, 0))
     page = await ledger.lines(
         context.database,
         owner=scope.owner,
@@ -99,7 +100,7 @@ async def list_ledger(
         page_size=limit,
         owner_prefix=scope.owner_prefix,
     )
-    if owner and not page:
+    if owner and not page:  # refuse a misspelled name, which would look like a customer who owes nothing
         await owners.check_known(context.database, owner)
     currency = (await ledger.state(context.database)).currency
     cursor = next_cursor(list(page), limit, lambda position: f"{page[position].day}_{position}")
@@ -130,10 +131,10 @@ async def get_costs(
         booked_amount=exact(found.booked),
         closed=found.state.unclosed_day >= charges.month_after(found.month),
         items=[
-            CostShape(**_fields(item, *found.sums[item], currency=currency))
+            CostShape(**_item_fields(item, *found.sums[item], currency=currency))
             for item in sorted(found.sums, key=_sort_key)
         ],
-        traffic_pool=_pool_shape(found),
+        traffic_pool=_traffic_pool_shape(found),
     )
 
 
@@ -215,7 +216,7 @@ def _first_day(month: str) -> date:
     return date.fromisoformat(f"{month}-01")
 
 
-def _cursor(text: str | None) -> tuple[date, int]:
+def _parse_cursor(text: str | None) -> tuple[date, int]:
     if text is None:
         return date.min, 0
     if found := _CURSOR.fullmatch(text):
@@ -227,7 +228,7 @@ def _cursor(text: str | None) -> tuple[date, int]:
 def _sort_key(item: InvoiceItem) -> tuple[bool, str, str, int, str, int, bool]:
     charge = item.charge
     return (
-        not charge.name,
+        not charge.name,  # charges without a name come last
         charge.name,
         charge.resource_id,
         _KINDS.index(charge.kind),
@@ -237,21 +238,22 @@ def _sort_key(item: InvoiceItem) -> tuple[bool, str, str, int, str, int, bool]:
     )
 
 
-def _fields(item: InvoiceItem, quantity: int, amount: int, *, currency: str) -> dict[str, Any]:
+def _item_fields(item: InvoiceItem, quantity: int, amount: int, *, currency: str) -> dict[str, Any]:
     # `covered`: the fixed price of a shop's order already includes this item.
     # `service`: the reference of the order on whose invoice the item appears. A shop is an external billing system.
-    charge, invoiced = item.charge, {"covered": item.covered, "service": item.service}
+    invoiced = {"covered": item.covered, "service": item.service}
+    charge = item.charge
     numbers = {"quantity": quantity, "amount": amount, "price": charge.price, "cap": charge.cap}
     amounts = {name: None if number is None else exact(number) for name, number in numbers.items()}
     return charge._asdict() | amounts | invoiced | {"unit": charges.UNITS[charge.kind], "currency": currency}
 
 
 def _line_shape(line: Line, currency: str) -> LineShape:
-    fields = _fields(line.item, line.quantity, line.amount, currency=currency)
+    fields = _item_fields(line.item, line.quantity, line.amount, currency=currency)
     return LineShape(line_id=line.line_id.hex(), day=line.day, **fields)
 
 
-def _pool_shape(costs: days.Costs) -> TrafficPoolShape | None:
+def _traffic_pool_shape(costs: days.Costs) -> TrafficPoolShape | None:
     if costs.traffic is None or (pool := costs.traffic.pool()) is None:
         return None
     return TrafficPoolShape(**pool._asdict(), earned_bytes=costs.traffic.earned_bytes(costs.state.now_ms))

@@ -56,10 +56,11 @@ async def set_location(
 
 
 async def _shapes(http: Request, context: ApiContext, caller: Principal) -> list[LocationShape]:
-    database, scope = context.database, scope_of(caller).labels
+    database = context.database
+    label_scope = scope_of(caller).labels
     # Computing the offers reads every host, so callers who are not staff and have no label scope share a cache.
-    if caller.is_staff or scope:
-        offers = await availability.offers(database, await catalog.plans(database), scope=scope)
+    if caller.is_staff or label_scope:
+        offers = await availability.offers(database, await catalog.plans(database), scope=label_scope)
     else:
         if not hasattr(http.app.state, "offers"):
             http.app.state.offers = availability.OfferCache(context)

@@ -1,7 +1,6 @@
 """`/v1/mac-addresses`: the MAC addresses to which the upstream provider has bound public IPv4 addresses.
 
-A binding is one such pair of an IP address and a MAC address. To spread a binding is to apply it to the instance that
-has the IP address.
+A binding is one such pair of an IP address and a MAC address.
 """
 
 from __future__ import annotations
@@ -39,15 +38,16 @@ async def list_mac_addresses(
     instance_id: Annotated[Id | None, Query(description="Only this instance's, by its id or name.")] = None,
 ) -> Page[MacAddressShape]:
     """List the public IPv4 addresses that have their own MAC address."""
-    database, last = context.database, stored.FIRST_PAGE_CURSOR if after is None else parse_address(after)
+    database = context.database
+    cursor = stored.FIRST_PAGE_CURSOR if after is None else parse_address(after)
     if instance_id is None:
-        bindings = await stored.page(database, after=last, page_size=limit)
+        bindings = await stored.page(database, after=cursor, page_size=limit)
     else:
+        instance = await lookup.find(database, instance_id, scope_of(caller))
+        own = [binding for binding in (await mac_addresses.of_instance(database, instance)).values() if binding]
         # An address is a /32 network here, so `[0]` is the IP address itself.
-        own = await mac_addresses.of_instance(database, await lookup.find(database, instance_id, scope_of(caller)))
-        bindings = sorted(binding for binding in own.values() if binding and int(binding.address[0]) > int(last[0]))[
-            :limit
-        ]
+        after_cursor = [binding for binding in own if int(binding.address[0]) > int(cursor[0])]
+        bindings = sorted(after_cursor)[:limit]
     items = await _shapes(database, bindings)
     return Page(items=items, next=next_cursor(items, limit, lambda last_item: last_item.address))
 
@@ -73,7 +73,8 @@ async def set_mac_addresses(
         found = await mac_addresses.set_all(
             requester, transaction, requested, network=request.network, reserve=request.reserve
         )
-        return MacAddressesShape(items=await _shapes(transaction, found, is_spread=False))
+        # The instances get their new bindings only after this transaction.
+        return MacAddressesShape(items=await _shapes(transaction, found, is_applied=False))
 
     if request.dry_run:
         return await context.database.rolling_back(work)
@@ -90,7 +91,7 @@ async def remove_mac_address(
     await mac_addresses.remove(asker_of(context, caller), parse_address(address))
 
 
-async def _shapes(queries: Queries, bindings: Sequence[Binding], *, is_spread: bool = True) -> list[MacAddressShape]:
+async def _shapes(queries: Queries, bindings: Sequence[Binding], *, is_applied: bool = True) -> list[MacAddressShape]:
     return [
         MacAddressShape(
             address=str(binding.address.network_address),
@@ -101,5 +102,5 @@ async def _shapes(queries: Queries, bindings: Sequence[Binding], *, is_spread: b
             instance_name=None if holder is None else holder.entry.name,
             problem=problem,
         )
-        for binding, network, holder, problem in await mac_addresses.show(queries, bindings, is_spread=is_spread)
+        for binding, network, holder, problem in await mac_addresses.show(queries, bindings, is_spread=is_applied)
     ]

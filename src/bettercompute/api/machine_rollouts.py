@@ -47,8 +47,8 @@ async def start_machine_rollout(
     only_reads = body.action in {Action.INSPECT, Action.CHECK}
     # `stay` leaves an inspected machine in the ramdisk, where programs may then be run as root.
     if not only_reads or body.stay:
-        await require(Role.ADMIN)(request)
-    machine_request = _request(body)
+        await require(Role.ADMIN)(request)  # refuses any other caller
+    machine_request = _machine_request(body)
     rollout_request = RolloutRequest(
         machines=machine_request,
         secret_store=context.secrets,
@@ -71,13 +71,12 @@ async def start_machine_rollout(
         if body.dry_run or idempotency_key is None:
             raise
     if body.dry_run:
-        return await _answer(context, machine_request, planned, None)
-    return await _answer(
-        context, machine_request, planned, await rollouts.read(context, await services.begin(context, rollout_request))
-    )
+        return await _answer(context, machine_request, planned, rollout=None)
+    begun = await services.begin(context, rollout_request)
+    return await _answer(context, machine_request, planned, await rollouts.read(context, begun))
 
 
-def _request(body: NewMachineRollout) -> MachineRequest:
+def _machine_request(body: NewMachineRollout) -> MachineRequest:
     if (body.all, bool(body.machines), body.selector is not None).count(True) != 1:
         raise refuse(
             Reason.BAD_REQUEST, "name the `machines`, select them by `selector`, or set `all`; one of the three"

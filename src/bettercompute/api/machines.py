@@ -131,7 +131,7 @@ async def confirm_machines(
 @router.post("/machine-lists")
 async def read_machine_list(request: ListRequest, caller: callers.Admin) -> ListAnswer:
     """Show how a list reads. Nothing is stored."""
-    listed = _read(request.text, request.columns)
+    listed = _parse_list(request.text, request.columns)
     return ListAnswer(
         machines=[ListedShape(**asdict(row), has_password=bool(row.bmc_password)) for row in listed.rows],
         faults=[FaultShape(**asdict(fault)) for fault in listed.faults[: lookup.MACHINES_MAX]],
@@ -165,7 +165,7 @@ async def list_machines(
 @router.get("/machines/{name}")
 async def get_machine(name: MachineName, context: Context, caller: callers.Viewer) -> MachineDetails:
     """Return a machine with its hardware."""
-    return await _details(context.database, name)
+    return await _read_details(context.database, name)
 
 
 @router.delete("/machines/{name}", status_code=204)
@@ -191,9 +191,9 @@ async def cancel_machine_workflow(
     """Cancel a machine's workflow, unless writing has begun. Its old system boots again."""
 
     async def work(transaction: Transaction) -> MachineDetails:
-        await lookup.find(transaction, name)
+        await lookup.find(transaction, name)  # refuses an unknown machine
         await cancel_work(context, transaction, name=name, asked_by=caller.name)
-        return await _details(transaction, name)
+        return await _read_details(transaction, name)
 
     return await once(MachineDetails, work)
 
@@ -206,7 +206,7 @@ async def clear_machine_failure(
 
     async def work(transaction: Transaction) -> MachineDetails:
         await checking.override_failed_check(context, transaction, name, asked_by=caller.name, why=request.why)
-        return await _details(transaction, name)
+        return await _read_details(transaction, name)
 
     return await once(MachineDetails, work)
 
@@ -218,9 +218,9 @@ async def list_erasures(
     """List the wipes of a machine, the newest first. They stay when the machine is removed."""
     page = await stored_erasures.page(context.database, machine=name, before=after, page_size=limit)
     if not page and after is None:
-        await lookup.find(context.database, name)
+        await lookup.find(context.database, name)  # refuses an unknown machine
     return Page(
-        items=[_erasure(erasure) for erasure in page], next=next_cursor(page, limit, lambda last: last.command_id)
+        items=[_erasure_shape(erasure) for erasure in page], next=next_cursor(page, limit, lambda last: last.command_id)
     )
 
 
@@ -234,6 +234,7 @@ async def list_unknown_machines(
     """List, by MAC address, the machines that site agents have heard and that nobody has added."""
     # `machine.heard` is what the site agent has learned from the machine's DHCP requests.
     found = await agents.unknown_machines(context.database)
+    page = [machine for machine in found if machine.heard.mac_address > (after or "")][:limit]
     items = [
         UnknownMachineShape(
             mac=machine.heard.mac_address,
@@ -244,7 +245,7 @@ async def list_unknown_machines(
             first_seen_at=_reported_time(machine.heard.first_seen_ms),
             last_seen_at=_reported_time(machine.heard.last_seen_ms),
         )
-        for machine in [machine for machine in found if machine.heard.mac_address > (after or "")][:limit]
+        for machine in page
     ]
     return Page(items=items, next=next_cursor(items, limit, lambda last: last.mac))
 
@@ -263,7 +264,7 @@ def disk_shapes(machine: Machine, disks: Iterable[messages.Disk]) -> list[DiskSh
     ]
 
 
-def _read(text: str, columns: dict[str, str]) -> machine_list.MachineList:
+def _parse_list(text: str, columns: dict[str, str]) -> machine_list.MachineList:
     listed = machine_list.read(text, columns=columns)
     if len(listed.rows) > lookup.MACHINES_MAX:
         raise refuse(
@@ -277,7 +278,7 @@ def _entries(request: AddRequest) -> list[Entry]:
         raise refuse(Reason.BAD_REQUEST, "give `machines`, or the `text` of a list; one of the two")
     if request.machines is not None:
         return [Entry(**machine.model_dump()) for machine in request.machines]
-    listed = _read(request.text or "", request.columns)
+    listed = _parse_list(request.text or "", request.columns)
     if listed.faults:
         lines = [str(fault) for fault in listed.faults[:_FAULTS_MAX]]
         more = [f"and {len(listed.faults) - _FAULTS_MAX:,} more"] if len(listed.faults) > _FAULTS_MAX else []
@@ -291,8 +292,9 @@ def _entries(request: AddRequest) -> list[Entry]:
 async def _shapes(queries: Queries, found: Sequence[MachineSummary]) -> list[MachineShape]:
     names = [machine.name for machine in found]
     workflows = await machine_workflows.latest(queries, names=names)
+    # A machine has up to two nodes: its installed system, which has the machine's name, and its ramdisk.
     node_ids = names + [machine.ramdisk_id for machine in found]
-    states = {node.node_id: node.state for node in await nodes.existing(queries, node_ids=node_ids)}
+    node_states = {node.node_id: node.state for node in await nodes.existing(queries, node_ids=node_ids)}
     rented_since_ms = {name: rentals[0].since_ms for name, rentals in (await intervals.open_of(queries, names)).items()}
     shapes = []
     for machine in found:
@@ -312,11 +314,11 @@ async def _shapes(queries: Queries, found: Sequence[MachineSummary]) -> list[Mac
                 tenant=machine.tenant or None,
                 power=machine.power,
                 power_at=rfc3339(machine.power_at_ms),
-                node_state=states.get(machine.name),
-                in_ramdisk=states.get(machine.ramdisk_id) == "connected",
+                node_state=node_states.get(machine.name),
+                in_ramdisk=node_states.get(machine.ramdisk_id) == "connected",
                 step=latest.step if latest and is_running else "",
                 boot_step=latest.boot_step if latest and (is_running or boot_failed) else "",
-                workflow=None if latest is None else _workflow(latest),
+                workflow=None if latest is None else _workflow_shape(latest),
                 unconfirmed=machine.unconfirmed,
                 rented_since=rfc3339(rented_since_ms.get(machine.name)),
                 check_failed=machine.check_failed,
@@ -325,11 +327,11 @@ async def _shapes(queries: Queries, found: Sequence[MachineSummary]) -> list[Mac
     return shapes
 
 
-def _workflow(latest: machine_workflows.LatestWorkflow) -> MachineWorkflow:
+def _workflow_shape(latest: machine_workflows.LatestWorkflow) -> MachineWorkflow:
     return MachineWorkflow(**asdict(latest), step_started_at=rfc3339(latest.step_started_at_ms))
 
 
-async def _details(queries: Queries, name: str) -> MachineDetails:
+async def _read_details(queries: Queries, name: str) -> MachineDetails:
     machine = await lookup.find(queries, name)
     [shape] = await _shapes(queries, [machine])
     inspected: dict[str, Any] = {"uuid": "", "firmware": "", "disks": [], "hardware": None}
@@ -338,7 +340,7 @@ async def _details(queries: Queries, name: str) -> MachineDetails:
             "uuid": hardware.system.uuid,
             "firmware": "uefi" if hardware.system.uefi else "bios",
             "disks": disk_shapes(machine, hardware.disks.disks),
-            "hardware": _summary(hardware),
+            "hardware": _hardware_summary(hardware),
         }
     return MachineDetails(
         **dict(shape),
@@ -368,7 +370,7 @@ async def _details(queries: Queries, name: str) -> MachineDetails:
 def _check_result_shape(last: LastCheck) -> CheckResultShape:
     return CheckResultShape(
         # `blocks`: the check has failed, and no admin has cleared the failure.
-        outcome="failed" if last.blocks else "cleared" if last.cleared_by else "passed",
+        outcome="failed" if last.blocks else ("cleared" if last.cleared_by else "passed"),
         checked_at=rfc3339(last.at_ms),
         rollout_id=last.rollout_id,
         burn_in_ms=last.burn_in_ms,
@@ -377,7 +379,7 @@ def _check_result_shape(last: LastCheck) -> CheckResultShape:
     )
 
 
-def _summary(hardware: messages.NodeInventory) -> HardwareSummary:
+def _hardware_summary(hardware: messages.NodeInventory) -> HardwareSummary:
     addresses = {port.permanent_mac_address or port.mac_address for port in hardware.network.interfaces}
     return HardwareSummary(
         vendor=hardware.system.vendor,
@@ -391,7 +393,7 @@ def _summary(hardware: messages.NodeInventory) -> HardwareSummary:
     )
 
 
-def _erasure(erasure: Erasure) -> ErasureShape:
+def _erasure_shape(erasure: Erasure) -> ErasureShape:
     reading = erasures.read(erasure)
     result = reading.result
     return ErasureShape(

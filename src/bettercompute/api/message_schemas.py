@@ -54,10 +54,11 @@ def with_message_schemas(schemas: Mapping[str, _Schema]) -> dict[str, _Schema]:
     derived: dict[str, _Schema] = {}
     for full_name, descriptor in all_types.items():
         if isinstance(descriptor, Descriptor):
-            derived[_name(descriptor)] = _message(descriptor, is_in_requests=full_name in request_types)
+            derived[_name(descriptor)] = _message_schema(descriptor, is_in_requests=full_name in request_types)
         else:
-            derived[_name(descriptor)] = _enum(descriptor)
-    if len(derived) < len(all_types) or derived.keys() & schemas.keys():
+            derived[_name(descriptor)] = _enum_schema(descriptor)
+    messages_share_a_name = len(derived) < len(all_types)
+    if messages_share_a_name or derived.keys() & schemas.keys():
         raise Bug(f"messages and models need names of their own: {sorted(derived.keys() & schemas.keys())}")
     user_payloads = {
         name: payload for name, payload in payloads.items() if not KINDS[name].internal and name not in RELEASE_KINDS
@@ -138,20 +139,20 @@ def _type_of(field: FieldDescriptor) -> Descriptor | EnumDescriptor | None:
 def _reachable(roots: Iterable[Descriptor]) -> dict[str, Descriptor | EnumDescriptor]:
     """Return these messages, and all messages and enums within them, by their full names."""
 
-    def within(one: Descriptor | EnumDescriptor | None) -> Iterator[Descriptor | EnumDescriptor]:
-        if one is not None:
-            yield one
-            for field in getattr(one, "fields", ()):
-                yield from within(_type_of(field))
+    def walk(descriptor: Descriptor | EnumDescriptor | None) -> Iterator[Descriptor | EnumDescriptor]:
+        if descriptor is not None:
+            yield descriptor
+            for field in getattr(descriptor, "fields", ()):  # an enum has no fields
+                yield from walk(_type_of(field))
 
-    return {one.full_name: one for root in roots for one in within(root)}
+    return {descriptor.full_name: descriptor for root in roots for descriptor in walk(root)}
 
 
-def _message(message: Descriptor, *, is_in_requests: bool) -> _Schema:
+def _message_schema(message: Descriptor, *, is_in_requests: bool) -> _Schema:
     comments = messages.comments()
     properties = {}
     for field in message.fields:
-        value = _value(field, is_in_requests=is_in_requests)
+        value = _value_schema(field, is_in_requests=is_in_requests)
         schema = {"type": "array", "items": value} if field.is_repeated else value
         properties[field.name] = {**schema, "description": comments[field.full_name]}
     if message in map(_descriptor, _PACKED.values()):
@@ -165,7 +166,7 @@ def _message(message: Descriptor, *, is_in_requests: bool) -> _Schema:
     }
 
 
-def _enum(enum: EnumDescriptor) -> _Schema:
+def _enum_schema(enum: EnumDescriptor) -> _Schema:
     comments = messages.comments()
     meanings = "\n".join(f"- `{value.name}`: {comments[f'{enum.full_name}.{value.name}']}" for value in enum.values)
     return {
@@ -176,7 +177,7 @@ def _enum(enum: EnumDescriptor) -> _Schema:
     }
 
 
-def _value(field: FieldDescriptor, *, is_in_requests: bool) -> _Schema:
+def _value_schema(field: FieldDescriptor, *, is_in_requests: bool) -> _Schema:
     """Return the schema of one value. A message that `is_in_requests` accepts more spellings."""
     if (inner := _type_of(field)) is not None:
         return _reference(_name(inner))

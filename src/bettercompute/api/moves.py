@@ -91,7 +91,8 @@ async def move_instance(
         else:
             begin = partial(moves.begin, drop_snapshots=body.drop_snapshots)
         workflow = await begin(context, transaction, instance, destination, asked_by=caller.name)
-        return (await _shape(transaction, instance, caller)).model_copy(update={"operation_id": workflow.workflow_id})
+        shape = await _reread_instance_shape(transaction, instance, caller)
+        return shape.model_copy(update={"operation_id": workflow.workflow_id})
 
     return await once(InstanceShape, work)
 
@@ -119,7 +120,8 @@ async def cancel_instance_move(
 
     async def work(transaction: Transaction) -> InstanceShape:
         move = await moves.cancel(context, transaction, instance, asked_by=caller.name, host_is_off=host_is_off)
-        return (await _shape(transaction, instance, caller)).model_copy(update={"operation_id": move.workflow_id})
+        shape = await _reread_instance_shape(transaction, instance, caller)
+        return shape.model_copy(update={"operation_id": move.workflow_id})
 
     return await once(InstanceShape, work)
 
@@ -159,7 +161,7 @@ async def repair_instance(
             loses=list(plan.loses),
             warnings=list(plan.warnings),
             old_name=plan.old_name or None,
-            instance=await _shape(transaction, instance, caller),
+            instance=await _reread_instance_shape(transaction, instance, caller),
         )
 
     return await once(RepairShape, work)
@@ -174,9 +176,9 @@ async def drain_host(
     skip_store_check: _SkipStoreCheck = False,
 ) -> DrainShape:
     """Disable a host, and migrate its instances away one after another until it is empty or enabled again."""
-    node_id, selector, scope = request.node_id, request.selector or "", label_scopes.requirements(caller)
+    node_id = request.node_id
     await label_scopes.check_nodes(context.database, caller, [node_id])
-    await selector_keys.parse_for_nodes(context.database, request.selector or None)
+    await selector_keys.parse_for_nodes(context.database, request.selector or None)  # only refuses a bad selector
     # Forecast the drain before the host is locked, because placement among many hosts takes a while.
     shape = await _drain_shape(context, caller, request, since_ms=None)
     live = request.live
@@ -199,8 +201,8 @@ async def drain_host(
             transaction,
             node_id,
             asked_by=caller.name,
-            selector=selector,
-            scope=scope,
+            selector=request.selector or "",
+            scope=label_scopes.requirements(caller),
             live=live,
             leaves_stopped=request.leave_stopped,
             new_ports=request.new_ports,
@@ -242,11 +244,13 @@ async def get_drain(
 async def _drain_shape(
     context: ApiContext, caller: Principal, request: DrainRequest, *, since_ms: int | None, forecast: bool = True
 ) -> DrainShape:
+    """Describe the host's stored drain, which began at `since_ms`. With None, describe a new drain as in `request`."""
     database, node_id = context.database, request.node_id
     await drains.check_host(database, node_id)
     # Count before and after, so that a migration that ends meanwhile does not make the host look empty.
     was_moving = await stored_drains.count_moves(database, node_id) > 0
     drain = await stored_drains.get(database, node_id)
+    begun_drain = None if since_ms is None else drain
     if forecast:
         found = await drains.forecast(
             context,
@@ -257,15 +261,14 @@ async def _drain_shape(
             live=request.live,
             leaves_stopped=request.leave_stopped,
             new_ports=request.new_ports,
-            restartable=drain.restartable if drain and since_ms is not None else None,
+            restartable=begun_drain.restartable if begun_drain else None,
         )
     else:
         found = await drains.progress(database, node_id, drain)
     leaving = [_leaving_shape(departure, Destination()) for departure in found]
     booked = await bookings.search(database, bookings.Filter(node_id=node_id), page_size=_BOOKINGS_MAX)
-    # Whether the drain may begin its next migration, must wait, or is cancelled. `since_ms` is None for a drain that
-    # has not begun.
-    verdict = await drains.ask(database, node_id, None if since_ms is None else drain)
+    # Whether the drain may begin its next migration, must wait, or is cancelled.
+    verdict = await drains.ask(database, node_id, begun_drain)
     return DrainShape(
         node_id=node_id,
         draining=drain is not None and not isinstance(verdict, Cancel),
@@ -306,8 +309,8 @@ async def _forecast(context: ApiContext, instance: Instance, destination: Destin
     running_workflow = await instance_workflows.running(context.database, instance.instance_id)
     reason = "" if running_workflow is None else workflows.busy(instance, running_workflow).message
     # Check this here, because `drains.foresee` would plan a cold migration for a stopped instance.
-    if request.live and not reason and (why := await live_moves.obstacle(context.database, instance)):
-        reason = f"it cannot migrate live, because {why}"
+    if request.live and not reason and (obstacle := await live_moves.obstacle(context.database, instance)):
+        reason = f"it cannot migrate live, because {obstacle}"
     leaving = [Leaving(instance=instance, reason=reason)]
     [found] = await drains.foresee(
         context, leaving, destination, live=request.live, drop_snapshots=request.drop_snapshots
@@ -376,5 +379,5 @@ async def _destination(context: ApiContext, caller: Principal, request: Whereabo
     )
 
 
-async def _shape(queries: Queries, instance: Instance, caller: Principal) -> InstanceShape:
+async def _reread_instance_shape(queries: Queries, instance: Instance, caller: Principal) -> InstanceShape:
     return await shape_of(queries, await lookup.find(queries, instance.instance_id), caller)
