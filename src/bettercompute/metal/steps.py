@@ -507,9 +507,9 @@ def _return_port(order: Order, progress: Progress, seen: Seen) -> Decision:
     if has_failed:
         return End(WorkflowState.FAILED, reason, f"{message}; its switch port is the customer's, and it may be off")
     if state == WorkflowState.SUCCEEDED and order.action is WorkflowType.DEPLOY and order.with_bcd:
-        return _end_if_joined(order, seen) or (
-            _end_overdue_start(order, progress) if overdue else Wait(due=seen.joined)
-        )
+        if (end := _end_if_joined(order, seen)) is not None:
+            return end
+        return _end_overdue_start(order, progress) if overdue else Wait(due=seen.joined)
     return End(WorkflowState(state), reason, message)
 
 

@@ -100,6 +100,7 @@ class AddressShape(Model):
     """When its owner got it."""
     block: BlockShape | None = None
     """Why the provider has null-routed it. Null: it has not."""
+    # With BGP, the new host's higher priority is a shorter AS path.
     contested: bool = False
     """It was reassigned with `force`, and its previous host has not released it. Both hosts may announce it, so the new
     host announces it with a higher priority."""

@@ -184,9 +184,8 @@ class CephCluster:
 
     async def grant(self, grant: Grant) -> str:
         """Make a host's key."""
-        return await self._get_or_create_key(
-            grant.user, capabilities.for_host_key(grant, await self._data_prefix(grant.image))
-        )
+        rights = capabilities.for_host_key(grant, await self._data_prefix(grant.image))
+        return await self._get_or_create_key(grant.user, rights)
 
     async def revoke(self, user: str) -> None:
         """Delete a key."""

@@ -308,9 +308,8 @@ class _Pool:
     def _default_data_pool(self) -> str:
         """Return where new images keep their data. A wrong name fails `rbd create`, but must not stop a fence."""
         key = "metadata_conf_rbd_default_data_pool"
-        name = self._omap_values("rbd_info", [key]).get(key, b"").decode() or self._cluster.conf_get(
-            "rbd_default_data_pool"
-        )
+        pool_setting = self._omap_values("rbd_info", [key]).get(key, b"").decode()
+        name = pool_setting or self._cluster.conf_get("rbd_default_data_pool")
         return str(name) if name and self._cluster.pool_exists(name) else self._name
 
     def _write_and_remove(self, pool_name: str, prefix: str) -> None:
