@@ -1,41 +1,41 @@
 /** The console's modules that need no browser. `tests/tidy/test_tools.py` runs this with `deno test`. */
 import "./british_locale.js";
 import { deepStrictEqual as equal, throws } from "node:assert";
-import { momentIn, reportIn } from "../../../src/bettercompute/console/web/address_trace.js";
+import { parseReport, parseReportTime } from "../../../src/bettercompute/console/web/address_trace.js";
 import { bookingBody, bookingCommand, movedTimes } from "../../../src/bettercompute/console/web/booking_request.js";
 import {
   firstFree,
   freeSteps,
+  laneRunsOf,
   leastFree,
   midnight,
-  runsOf,
 } from "../../../src/bettercompute/console/web/calendar_times.js";
 import { covers, draftOf, ruleInWords, rulesOf } from "../../../src/bettercompute/console/web/firewall_rules.js";
 import { hourlyPrice, money, sum, unitPrice } from "../../../src/bettercompute/console/web/money.js";
 import { textCell } from "../../../src/bettercompute/console/web/portal/csv.js";
 import { keyProblem, keyText, PRIVATE_KEY } from "../../../src/bettercompute/console/web/portal/key_files.js";
-import { fitted, groupsOf, slabsOf } from "../../../src/bettercompute/console/web/host_columns.js";
+import { columnSize, groupsOf, slabsOf } from "../../../src/bettercompute/console/web/host_columns.js";
 import {
-  bitRate,
-  bytes,
-  duration_ms,
-  labels,
-  localMoment,
-  moment,
+  dateTimeValue,
+  parseBitRate,
+  parseBytes,
+  parseDateTime,
+  parseDuration_ms,
+  parseLabels,
 } from "../../../src/bettercompute/console/web/inputs.js";
 import {
   changeBody,
   createBody,
+  formValuesOf as formValuesOfInstance,
   instanceCommand,
-  typedOf as typedOfInstance,
 } from "../../../src/bettercompute/console/web/instance_request.js";
-import { fitting } from "../../../src/bettercompute/console/web/map.js";
+import { shortenedToFit } from "../../../src/bettercompute/console/web/map.js";
 import { listText } from "../../../src/bettercompute/console/web/name_lists.js";
-import { where } from "../../../src/bettercompute/console/web/run_names.js";
-import { screenOf } from "../../../src/bettercompute/console/web/terminal_text.js";
-import { commandLine, payloadOf, typedOf } from "../../../src/bettercompute/console/web/run_request.js";
-import { meets, parse } from "../../../src/bettercompute/console/web/selector.js";
-import { exactRate, exactSize, inZone, lasting } from "../../../src/bettercompute/console/web/words.js";
+import { nodesInBrief } from "../../../src/bettercompute/console/web/run_names.js";
+import { renderTerminal } from "../../../src/bettercompute/console/web/terminal_text.js";
+import { commandLine, formValuesOf, payloadOf } from "../../../src/bettercompute/console/web/run_request.js";
+import { matchesSearch, parse } from "../../../src/bettercompute/console/web/selector.js";
+import { durationText, exactRate, exactSize, withLocalTimes } from "../../../src/bettercompute/console/web/words.js";
 import { zone } from "../../../src/bettercompute/console/web/zone.js";
 import vectors from "../../vectors/selectors.json" with { type: "json" };
 
@@ -45,7 +45,7 @@ const nodes = vectors.nodes.map((node, index) => ({
   role: "node",
   address: `10.0.${index}.1`,
 }));
-const found = (text) => nodes.filter((node) => meets(node, parse(text))).map(({ id }) => id);
+const found = (text) => nodes.filter((node) => matchesSearch(node, parse(text))).map(({ id }) => id);
 
 // The server passes the same cases in tests/unit/api/test_fleet.py.
 for (const [text, ids] of Object.entries(vectors.cases)) {
@@ -63,13 +63,17 @@ Deno.test("spaces join requirements and words as commas do", () => {
 Deno.test("a node is found by its host name, either address, a condition or a lock", () => {
   const more = { hostname: "Web.example.com", peer_address: "192.0.2.1", conditions: ["JournalFull"], flags: 1 };
   for (const text of ["web.example.com", "192.0.2.1", "10.0.0.1", "journalfull", "condition", "locked"]) {
-    equal([{ ...nodes[0], ...more }, nodes[1]].map((node) => Boolean(meets(node, parse(text)))), [true, false], text);
+    equal(
+      [{ ...nodes[0], ...more }, nodes[1]].map((node) => Boolean(matchesSearch(node, parse(text)))),
+      [true, false],
+      text,
+    );
   }
 });
 
 Deno.test("a list of names finds them all, however it is written", () => {
   const isName = (name) => nodes.some(({ id }) => id === name);
-  const listed = (text) => nodes.filter((node) => meets(node, parse(text, isName))).map(({ id }) => id).join();
+  const listed = (text) => nodes.filter((node) => matchesSearch(node, parse(text, isName))).map(({ id }) => id).join();
   for (const text of ["n1,n2", "N1 n2", "n[1-2]", "n[1,2,9]", "n1, n[2-2] gone", listText(["n1", "n2"])]) {
     equal(listed(text), "n1,n2", text);
   }
@@ -80,32 +84,37 @@ Deno.test("a list of names finds them all, however it is written", () => {
 
 Deno.test("a name on the map keeps its end and stays within its width", () => {
   const context = { measureText: (text) => ({ width: text.length }) };
-  equal(["r07", "hall-2-rack-07"].map((name) => fitting(context, name, 6)), ["r07", "…ck-07"]);
+  equal(["r07", "hall-2-rack-07"].map((name) => shortenedToFit(context, name, 6)), ["r07", "…ck-07"]);
 });
 
 Deno.test("with the switch to UTC, times are shown and read in UTC", () => {
   const at = Date.parse("2020-12-25T22:49Z");
   zone.isUtc = true;
-  const seen = [localMoment(at), moment("2020-12-25T22:49"), midnight(at), inZone("until 2020-12-25 22:49 UTC")];
+  const seen = [
+    dateTimeValue(at),
+    parseDateTime("2020-12-25T22:49"),
+    midnight(at),
+    withLocalTimes("until 2020-12-25 22:49 UTC"),
+  ];
   zone.isUtc = false;
   equal(seen, ["2020-12-25T22:49", at, Date.parse("2020-12-25"), "until Fri 25 Dec 2020 22:49"]);
 });
 
 Deno.test("a duration is read as people write it, and as it is written for the command line", () => {
-  equal(["", " 10 MIN ", "1h30m", "1.5d"].map(duration_ms), [undefined, 600_000, 5_400_000, 129_600_000]);
-  for (const text of ["10", "-1s", "soon", "1h x"]) throws(() => duration_ms(text), /is no duration/);
-  for (let ms = 500; ms < 1e9; ms *= 6) equal(duration_ms(lasting(ms)), ms);
+  equal(["", " 10 MIN ", "1h30m", "1.5d"].map(parseDuration_ms), [undefined, 600_000, 5_400_000, 129_600_000]);
+  for (const text of ["10", "-1s", "soon", "1h x"]) throws(() => parseDuration_ms(text), /is no duration/);
+  for (let ms = 500; ms < 1e9; ms *= 6) equal(parseDuration_ms(durationText(ms)), ms);
 });
 
 Deno.test("labels are pairs", () => {
-  equal(labels("rack = 7, gpu=h100 spare="), { rack: "7", gpu: "h100", spare: "" });
-  throws(() => labels("rack"), /is no label/);
+  equal(parseLabels("rack = 7, gpu=h100 spare="), { rack: "7", gpu: "h100", spare: "" });
+  throws(() => parseLabels("rack"), /is no label/);
 });
 
 Deno.test("a payload passes through the form unchanged", () => {
   const payload = { text: "007", number: 5, boolean: true, list: ["a, b", "c"], json: [{ name: "A" }] };
   const kind = { fields: Object.keys(payload).map((name) => ({ name, type: name })) };
-  equal(payloadOf(kind, typedOf(payload)), payload);
+  equal(payloadOf(kind, formValuesOf(payload)), payload);
 });
 
 Deno.test("a command line quotes what a shell would interpret", () => {
@@ -118,7 +127,7 @@ Deno.test("a command line quotes what a shell would interpret", () => {
 const GIB = 2 ** 30;
 
 Deno.test("sizes and rates are read as people write them, and as they are written for the command line", () => {
-  equal(["", "2", "512 mib", "1.5G", "500GB", "7B"].map((one) => bytes(one)), [
+  equal(["", "2", "512 mib", "1.5G", "500GB", "7B"].map((one) => parseBytes(one)), [
     undefined,
     2 * GIB,
     GIB / 2,
@@ -126,11 +135,11 @@ Deno.test("sizes and rates are read as people write them, and as they are writte
     5e11,
     7,
   ]);
-  equal(["100", "1.5 Gbit/s", "64kbit"].map(bitRate), [1e8, 1.5e9, 64e3]);
-  for (const text of ["-1", "1,5G", "GiB", "1e3"]) throws(() => bytes(text), /is no size/);
-  throws(() => bitRate("100MB"), /is no bandwidth/);
+  equal(["100", "1.5 Gbit/s", "64kbit"].map(parseBitRate), [1e8, 1.5e9, 64e3]);
+  for (const text of ["-1", "1,5G", "GiB", "1e3"]) throws(() => parseBytes(text), /is no size/);
+  throws(() => parseBitRate("100MB"), /is no bandwidth/);
   for (let value = 1; value < 1e15; value *= 20) {
-    equal([bytes(exactSize(value)), bitRate(exactRate(value))], [value, value]);
+    equal([parseBytes(exactSize(value)), parseBitRate(exactRate(value))], [value, value]);
   }
 });
 
@@ -169,7 +178,7 @@ Deno.test("a change sends only what was changed", () => {
     deny_out: [],
     volumes,
   };
-  const typed = typedOfInstance(instance);
+  const typed = formValuesOfInstance(instance);
   equal(changeBody(instance, typed), {});
   equal(
     changeBody(instance, { ...typed, vcpus: "", disk_iops: "", allow: "", "size of v1": "3", "remove v2": true }),
@@ -193,7 +202,7 @@ Deno.test("above 300 hosts a column is a rack, and hosts without one still have 
 });
 
 Deno.test("columns are wide for a few hosts, and narrow on a phone", () => {
-  const width = (count, place) => fitted(groupsOf(hostsIn(count, () => ""), "vcpus", () => ""), place).width;
+  const width = (count, place) => columnSize(groupsOf(hostsIn(count, () => ""), "vcpus", () => ""), place).width;
   equal([
     width(3, { width: 1376, height: 300 }),
     width(300, { width: 1376, height: 300 }),
@@ -242,11 +251,11 @@ Deno.test("a gap of minutes between two bookings is not announced as free", () =
 });
 
 Deno.test("neighbouring lanes make one bar", () => {
-  equal(runsOf(["a", "b", "c", "d"], ["d", "a", "b", "gone"]), [[0, 2], [3, 1]]);
+  equal(laneRunsOf(["a", "b", "c", "d"], ["d", "a", "b", "gone"]), [[0, 2], [3, 1]]);
 });
 
 Deno.test("a booking that moves keeps its length, and its command says the same", () => {
-  const typed = { gpus: "8", ends_at: localMoment(5 * HOUR), owner: " it's ", node_ids: "a, b", memory_bytes: "64" };
+  const typed = { gpus: "8", ends_at: dateTimeValue(5 * HOUR), owner: " it's ", node_ids: "a, b", memory_bytes: "64" };
   const body = bookingBody(typed), times = movedTimes(body, "1970-01-02T00:00:00.000Z", HOUR + 20_000);
   equal(
     bookingCommand(["create"], { ...body, ...times }),
@@ -257,7 +266,7 @@ Deno.test("a booking that moves keeps its length, and its command says the same"
   throws(() => bookingBody({ ...typed, ends_at: "20266-01-01T00:00" }), /check its year/);
 });
 
-const onScreen = (written) => screenOf(written).map(({ text }) => text).join("");
+const onScreen = (written) => renderTerminal(written).map(({ text }) => text).join("");
 
 Deno.test("output is shown as a terminal shows it", () => {
   const cases = {
@@ -270,7 +279,7 @@ Deno.test("output is shown as a terminal shows it", () => {
     "\x1b[8mnot hidden\x1b[2J": "not hidden",
   };
   for (const [written, shown] of Object.entries(cases)) equal(onScreen(written), shown);
-  const [green, plain] = screenOf("\x1b[1;38;5;2mok\x1b[m!");
+  const [green, plain] = renderTerminal("\x1b[1;38;5;2mok\x1b[m!");
   equal([green.style.color.includes("#7ec98f"), green.style.fontWeight, plain.style.color], [true, "bold", ""]);
 });
 
@@ -285,9 +294,9 @@ Deno.test("no output is shown with a control character, or much longer than it i
 });
 
 Deno.test("the nodes of a run are folded, or counted", () => {
-  equal(where(["node-10", "node-8", "node-9", "node-12", "db"], 5), "db, node-[8-10,12]");
-  equal(where(["u08.r1", "u09.r1", "u10.r1"], 3), "u[08-10].r1");
-  equal(where(["a", "b"], 1_668), "1,668 nodes");
+  equal(nodesInBrief(["node-10", "node-8", "node-9", "node-12", "db"], 5), "db, node-[8-10,12]");
+  equal(nodesInBrief(["u08.r1", "u09.r1", "u10.r1"], 3), "u[08-10].r1");
+  equal(nodesInBrief(["a", "b"], 1_668), "1,668 nodes");
 });
 
 Deno.test("amounts add up exactly", () => {
@@ -368,8 +377,8 @@ Deno.test("an abuse report is read as it is written, and a time is never guessed
     "[2001:db8::1]:25": ["2001:db8::1", "25", ""],
     "2001:db8::1:25": ["2001:db8::1:25", "", ""],
   };
-  for (const [text, parts] of Object.entries(reports)) equal(Object.values(reportIn(text) ?? {}), parts);
-  for (const text of ["203.0.113", "203.0.113.256", "cafe", "52:54:00:00:00:01", ""]) equal(reportIn(text), null);
+  for (const [text, parts] of Object.entries(reports)) equal(Object.values(parseReport(text) ?? {}), parts);
+  for (const text of ["203.0.113", "203.0.113.256", "cafe", "52:54:00:00:00:01", ""]) equal(parseReport(text), null);
   for (
     const text of [
       "2026-12-24T14:30:00Z",
@@ -378,11 +387,11 @@ Deno.test("an abuse report is read as it is written, and a time is never guessed
       "Thu, 24 Dec 2026 15:30:00 +0100",
     ]
   ) {
-    equal(momentIn(text), Date.UTC(2026, 11, 24, 14, 30));
+    equal(parseReportTime(text), Date.UTC(2026, 11, 24, 14, 30));
   }
   for (
     const text of ["2026-12-24", "2026-02-30 10:00", "2026-12-24 25:00", "2026-12-24 14:30 CST", "01/02/2026 10:00"]
   ) {
-    throws(() => momentIn(text), /is not a time/);
+    throws(() => parseReportTime(text), /is not a time/);
   }
 });

@@ -1,19 +1,20 @@
 // @ts-check
-/** What staff do about an IP address in trouble: null-route it during an attack, or replace it when it is on a blocklist. */
-import { ask } from "./api.js";
+/** What staff do about an IP address in trouble: null-route it during an attack, or replace it when it is on a
+ * blocklist. */
+import { callApi } from "./api.js";
 import { checkbox, field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { offer, refusal } from "./frame.js";
-import { duration_ms } from "./inputs.js";
-import { actDialog, filled, OPERATOR, wording } from "./instance_dialog.js";
+import { buttonIfAllowed, isAllowed } from "./frame.js";
+import { parseDuration_ms } from "./inputs.js";
+import { actionDialog, nonEmpty, OPERATOR, wording } from "./instance_dialog.js";
 import { reasonField } from "./instance_fields.js";
-import { quiet, readAll, table, time, withCode } from "./lists.js";
+import { quiet, readAllPages, table, time, withCode } from "./lists.js";
 import { badge, panel } from "./parts.js";
 import { shellLine } from "./run_request.js";
 
 /** @typedef {import("./instance_dialog.js").Detail} Detail */
 
-const ADMIN = { needs: "admin", whole: true };
+const ADMIN = { needs: "admin", unscoped: true };
 const STATES = new Map(Object.entries({
   blocking: "Applying",
   blocked: "Null-routed",
@@ -30,18 +31,20 @@ const addressOf = (prefix) => prefix.split("/")[0];
 export const addressName = (prefix) => prefix.replace(/\/32$/, "");
 
 /** Without an address, the dialog asks for one. */
-export const blockButton = (address = "") =>
-  offer(address ? "Null-route…" : "Null-route an IP address…", ADMIN, () => blockDialog(address));
+export const nullRouteButton = (address = "") =>
+  buttonIfAllowed(address ? "Null-route…" : "Null-route an IP address…", ADMIN, () => blockDialog(address));
 
 /** @param {string} prefix */
-export const liftButton = (prefix) => offer("Lift null route…", ADMIN, () => unblockDialog(addressOf(prefix)));
+export const liftButton = (prefix) =>
+  buttonIfAllowed("Lift null route…", ADMIN, () => unblockDialog(addressOf(prefix)));
 
 /** @param {Detail} instance @param {string} address one of its own */
-export const replaceButton = (instance, address) => offer("Replace…", OPERATOR, () => replaceDialog(instance, address));
+export const replaceButton = (instance, address) =>
+  buttonIfAllowed("Replace…", OPERATOR, () => replaceDialog(instance, address));
 
 /** All null routes, and whether their hosts have confirmed them. Shows nothing if there is none. */
-export function blockedAddresses() {
-  const blocks = readAll("/v1/address-blocks").value ?? [];
+export function nullRoutesPanel() {
+  const blocks = readAllPages("/v1/address-blocks").value ?? [];
   return blocks.length > 0 && panel(
     "Null routes",
     {},
@@ -61,10 +64,10 @@ export function blockedAddresses() {
   );
 }
 
-/** @param {string} known */
-function blockDialog(known) {
-  const values = { address: known, reason: "", lasts: "" };
-  formDialog(`Null-route ${known || "an IP address"}`, {
+/** @param {string} knownAddress the IP address, or "" to ask for one */
+function blockDialog(knownAddress) {
+  const values = { address: knownAddress, reason: "", lasts: "" };
+  formDialog(`Null-route ${knownAddress || "an IP address"}`, {
     button: "Null-route",
     content: () => [
       h(
@@ -73,18 +76,19 @@ function blockDialog(known) {
         `No traffic passes from or to ${values.address.includes(":") ? "its whole IPv6 prefix" : "this address"}.`,
         " Its VM keeps running.",
       ),
-      !known && field("IP address", values, "address", { required: true }),
+      !knownAddress && field("IP address", values, "address", { required: true }),
       field("Reason", values, "reason", { required: true, placeholder: "The customer sees it" }),
       field("Duration", values, "lasts", { placeholder: "e.g. 2h; empty: until it is lifted" }),
     ],
     command() {
-      const { address = "ADDRESS", reason = "REASON", lasts } = filled(values);
+      const { address = "ADDRESS", reason = "REASON", lasts } = nonEmpty(values);
       const options = ["--why", reason, ...lasts ? ["--for", lasts] : []];
       return shellLine(["better-compute", "addresses", "block", address, ...options]);
     },
     submit(key) {
-      const { lasts, ...body } = filled(values);
-      return ask("/v1/address-blocks", { method: "POST", body: { ...body, duration_ms: duration_ms(lasts) }, key });
+      const { lasts, ...body } = nonEmpty(values);
+      const duration_ms = parseDuration_ms(lasts);
+      return callApi("/v1/address-blocks", { method: "POST", body: { ...body, duration_ms }, key });
     },
   });
 }
@@ -95,14 +99,14 @@ const unblockDialog = (address) =>
     button: "Lift",
     content: () => h("p", null, "Its traffic passes again, including an attack that is still going on."),
     command: () => shellLine(["better-compute", "addresses", "unblock", address]),
-    submit: (key) => ask("/v1/address-blocks/lift", { method: "POST", body: { address }, key }),
+    submit: (key) => callApi("/v1/address-blocks/lift", { method: "POST", body: { address }, key }),
   });
 
 /** @param {Detail} instance @param {string} former */
 function replaceDialog(instance, former) {
   const values = { address: "", retire: false, why: "" }, version = former.includes(":") ? 6 : 4;
   const restart = instance.state !== "stopped";
-  actDialog(instance, "change-address", {
+  actionDialog(instance, "change-address", {
     title: `Replace ${former} of ${wording.nameOf(instance)}`,
     button: "Replace",
     content: () => [
@@ -113,12 +117,12 @@ function replaceDialog(instance, former) {
         "A guest with neither cloud-init nor DHCP has no network until you enter the new address at its console.",
       ),
       field("New IP address", values, "address", { placeholder: "The next free one" }),
-      version === 4 && !refusal(ADMIN) && checkbox(`Retire ${former}, so that nobody gets it again`, values, "retire"),
+      version === 4 && isAllowed(ADMIN) && checkbox(`Retire ${former}, so that nobody gets it again`, values, "retire"),
       reasonField(values),
     ],
     body: () => ({
       ...values.address.trim() ? { addresses: [values.address.trim()] } : { next_versions: [version] },
-      ...filled({ restart, retire: values.retire }),
+      ...nonEmpty({ restart, retire: values.retire }),
     }),
     why: () => values.why.trim(),
   });

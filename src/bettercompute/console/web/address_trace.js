@@ -1,16 +1,16 @@
 // @ts-check
 /** The answer to an abuse report: who had an IP address and a port at a time. See docs/vms/abuse.md. */
-import { blockButton } from "./address_acts.js";
-import { ask } from "./api.js";
+import { nullRouteButton } from "./address_acts.js";
+import { callApi } from "./api.js";
 import { customerLink } from "./customer_names.js";
 import { h } from "./dom.js";
-import { actButton } from "./instance_acts.js";
+import { actionButton } from "./instance_acts.js";
 import { isGone } from "./instance_dialog.js";
 import { outboundButton } from "./instance_firewall.js";
 import { statusBadge } from "./instance_status.js";
-import { query } from "./lists.js";
+import { withQuery } from "./lists.js";
 import { dayAndTime } from "./words.js";
-import { parseWall } from "./zone.js";
+import { parseWallClock } from "./zone.js";
 
 /** @typedef {{address: string, port: string, time: string}} Report */
 /** An entry of /v1/address-history. `instance` is null if it cannot be read any more.
@@ -25,22 +25,23 @@ const ISO_TIME = /^(\d{4}-\d\d-\d\d)[T ](\d\d:\d\d(?::\d\d)?)(?:\.\d+)? ?(Z|UTC|
 const MAIL_TIME = /^(?:\w{3}, )?\d\d? [a-z]{3} \d{4} \d\d:\d\d(?::\d\d)? (?:UTC|GMT|[+-]\d{4})$/i;
 
 /** The report in a text that begins with a whole IP address, or null. @param {string} text @returns {Report | null} */
-export function reportIn(text) {
+export function parseReport(text) {
   // Reports write `[.]`, so that mail programs make no link.
   const [first, ...rest] = text.trim().replaceAll("[.]", ".").split(/\s+/), time = rest.join(" ");
-  const four = IPV4.exec(first), six = IPV6.exec(first), address = six?.[1] ?? six?.[3];
-  if (four) return { address: four[1], port: four[2] ?? "", time };
-  return address && URL.canParse(`http://[${address}]`) ? { address, port: six?.[2] ?? "", time } : null;
+  const ipv4 = IPV4.exec(first);
+  if (ipv4) return { address: ipv4[1], port: ipv4[2] ?? "", time };
+  const [, bracketed, port = "", bare] = IPV6.exec(first) ?? [], address = bracketed ?? bare;
+  return address && URL.canParse(`http://[${address}]`) ? { address, port, time } : null;
 }
 
 /** A time without a zone is in the page's. Forms that browsers would guess at are refused, because a wrong hour names
  * the wrong customer. @param {string} text */
-export function momentIn(text) {
+export function parseReportTime(text) {
   const [, day, time, zone] = ISO_TIME.exec(text) ?? [];
   const offset = zone?.replace(/^(utc|gmt|z)$/i, "Z").replace(/^([+-]\d\d):?/, "$1:");
-  const isDay = day && new Date(day).toJSON()?.startsWith(day);
-  const at = isDay
-    ? (zone ? Date.parse(`${day}T${time}${offset}`) : parseWall(`${day}T${time}`))
+  const isValidDay = day && new Date(day).toJSON()?.startsWith(day);
+  const at = isValidDay
+    ? (zone ? Date.parse(`${day}T${time}${offset}`) : parseWallClock(`${day}T${time}`))
     : MAIL_TIME.test(text)
     ? Date.parse(text)
     : NaN;
@@ -53,29 +54,30 @@ export function momentIn(text) {
 /** @param {Report} report @returns {Promise<{uses: Use[], hasMore: boolean}>} */
 export async function trace({ address, port, time }) {
   if (port && !(Number(port) >= 1 && Number(port) <= PORT_MAX)) throw new Error(`A port is from 1 to ${PORT_MAX}.`);
-  const at = time && new Date(momentIn(time)).toISOString();
-  const page = await ask(query("/v1/address-history", { address, port, at, limit: String(USES_MAX) }));
+  const at = time && new Date(parseReportTime(time)).toISOString();
+  const page = await callApi(withQuery("/v1/address-history", { address, port, at, limit: String(USES_MAX) }));
   /** @type {any[]} */ const items = page.items;
   const ids = [...new Set(items.map(({ instance_id }) => instance_id))];
-  const found = await Promise.all(ids.map((id) => ask(`/v1/instances/${id}`).catch(() => null)));
+  const found = await Promise.all(ids.map((id) => callApi(`/v1/instances/${id}`).catch(() => null)));
   const uses = items.map((use) => ({ ...use, instance: found[ids.indexOf(use.instance_id)] }));
   return { uses, hasMore: Boolean(page.next) };
 }
 
 /** @param {Use} use */
-function held({ prefix, protocol, port, last_port }) {
+function usedPartText({ prefix, protocol, port, last_port }) {
   if (protocol === "nat") return `Source ports ${port} to ${last_port} of a shared address`;
   return protocol ? `Forwarded port ${protocol}/${port} of a shared address` : prefix.replace(/\/32$/, "");
 }
 
 /** @param {Use} use */
-const isNullRouted = ({ instance, prefix }) => instance?.blocks.some((/** @type {any} */ one) => one.prefix === prefix);
+const isNullRouted = ({ instance, prefix }) =>
+  instance?.blocks.some((/** @type {any} */ block) => block.prefix === prefix);
 
 /** @param {Use} use */
 export function useRow(use) {
   const { instance, instance_id, instance_name, owner, since, until, node_id } = use;
-  const href = `/console/instances/${instance_id}`, isPassedOn = instance && instance.owner !== owner;
-  const name = h("b", null, !isPassedOn && instance?.title || instance_name);
+  const href = `/console/instances/${instance_id}`, wasTransferred = instance && instance.owner !== owner;
+  const name = h("b", null, !wasTransferred && instance?.title || instance_name);
   return h(
     "li",
     { class: "use" },
@@ -84,20 +86,19 @@ export function useRow(use) {
     h(
       "p",
       { class: "quiet" },
-      `${held(use)}, `,
+      `${usedPartText(use)}, `,
       until ? `${dayAndTime(since)} to ${dayAndTime(until)}` : `since ${dayAndTime(since)}`,
     ),
-    isPassedOn && h("p", { class: "alarm" }, "This VM has been transferred to another customer since."),
+    wasTransferred && h("p", { class: "alarm" }, "This VM has been transferred to another customer since."),
     use.is_host_address &&
       h("p", null, `This is also the address of ${node_id}, so the host itself may be the sender.`),
-    instance && !isGone(instance) && !isPassedOn && h(
+    instance && !isGone(instance) && !wasTransferred && h(
       "p",
       { class: "actions" },
       // A null route of an address that is shared, or was given up, would hit other customers.
-      !use.protocol && !until && !isNullRouted(use) &&
-        blockButton(use.prefix.split("/")[0]),
+      !use.protocol && !until && !isNullRouted(use) && nullRouteButton(use.prefix.split("/")[0]),
       outboundButton(instance),
-      actButton(instance, "suspend"),
+      actionButton(instance, "suspend"),
     ),
   );
 }

@@ -1,8 +1,9 @@
 // @ts-check
-/** The way to the API: a session that this browser keeps, and what the views have read last. */
+/** Requests to the API, the session that this browser keeps, and the cache of answers from which views are drawn. */
 import { Freshness } from "./freshness.js";
 
-/** @typedef {{name: string, role: string, login: string, labels: Record<string, string> | null, session_id: string | null, expires_at: string | null, node_link: string, self_service?: boolean, suspended?: boolean, may_delete?: boolean, owner?: string, owner_title?: string, person?: string | null, display_name?: string, openstack?: boolean, public_url?: string, portal_token_days?: number}} Me */
+/** The answer of `GET /v1/me`. `may_delete`: only its spending limit has suspended the customer.
+ * @typedef {{name: string, role: string, login: string, labels: Record<string, string> | null, session_id: string | null, expires_at: string | null, node_link: string, self_service?: boolean, suspended?: boolean, may_delete?: boolean, owner?: string, owner_title?: string, person?: string | null, display_name?: string, openstack?: boolean, public_url?: string, portal_token_days?: number}} Me */
 
 export const CONSOLE = "/console/", PORTAL = "/portal/";
 /** Which of the two this page belongs to. */
@@ -15,13 +16,14 @@ const READ_TIMEOUT_MS = 10_000;
 // A rollout over 20,000 nodes takes a while to begin.
 const WRITE_TIMEOUT_MS = 60_000;
 export const RETRY_MS = 2_000;
-// The API has done nothing about a request that found its caller at the limit, so even an act can be repeated.
-const BUSY_TRIES = 4;
+// The API has not begun a request that it answers with 429, so even a write can be repeated.
+const BUSY_TRIES_MAX = 4;
 // What is read less often than this is not meant to be live.
 const FOLLOWED_MS = 5_000;
 
-/** Dispatches `change` when an answer came, `acted` when this page has changed something, and `ended` when the session is not valid. */
-export const news = new EventTarget();
+/** Dispatches `change` when the page must be drawn again, `acted` when it has changed something through the API, and
+ * `ended` when the session is no longer valid. */
+export const pageEvents = new EventTarget();
 
 export const session = {
   get token() {
@@ -53,12 +55,12 @@ export class Failure extends Error {
   }
 }
 
-/** For acts. What a view shows comes from `read` or a `Feed`, which know how old it is.
- * `onAge` is told how old the answer says it is.
+/** Send one request, and return its JSON or throw a `Failure`. Views use `read` or a `Feed` instead, which track the
+ * age of their data. `key` is an idempotency key. `onAge` gets the answer's `Age` header.
  * @param {string} path
  * @param {{method?: string, body?: any, token?: string, key?: string, onAge?: (age_ms: number) => void}} [options]
  * @returns {Promise<any>} */
-export async function ask(path, { method = "GET", body, token = session.token, key, onAge } = {}) {
+export async function callApi(path, { method = "GET", body, token = session.token, key, onAge } = {}) {
   /** @type {Record<string, string>} */ const headers = { authorization: `Bearer ${token}` };
   if (body !== undefined) headers["content-type"] = "application/json";
   if (key) headers["idempotency-key"] = key;
@@ -72,7 +74,7 @@ export async function ask(path, { method = "GET", body, token = session.token, k
         body: body === undefined ? undefined : JSON.stringify(body),
         signal,
       });
-      if (answer.status !== 429 || !answer.headers.has("retry-after") || tries === BUSY_TRIES) break;
+      if (answer.status !== 429 || !answer.headers.has("retry-after") || tries === BUSY_TRIES_MAX) break;
       await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
     }
     onAge?.(1_000 * Number(answer.headers.get("age")));
@@ -83,7 +85,7 @@ export async function ask(path, { method = "GET", body, token = session.token, k
   const problem = await answer.json().catch(() => ({}));
   if (answer.status === 401 && token === session.token) {
     session.token = "";
-    news.dispatchEvent(new Event("ended"));
+    pageEvents.dispatchEvent(new Event("ended"));
   }
   throw new Failure(problem.detail ?? `${SERVICE} answered with HTTP ${answer.status}.`, answer.status, problem.code);
 }
@@ -94,17 +96,17 @@ const readings = new Map();
 const UNUSED_MS = 60_000;
 // Shorter than a quote is valid, so that prices stay on the page.
 const IDLE_PAUSE_MAX_MS = 30_000;
-let active_ms = Date.now();
+let lastActivity_ms = Date.now();
 
 /** The user is at the page. */
 export function noteActivity() {
-  active_ms = Date.now();
+  lastActivity_ms = Date.now();
 }
 
 /** The least time between two requests for a path. Customers leave many tabs open, so the portal pauses for a tenth of
  * the time since the last input: a user who waits for a change waits at most a tenth longer. Staff watch the console
  * without touching it. */
-const idlePause_ms = () => base === PORTAL ? Math.min((Date.now() - active_ms) / 10, IDLE_PAUSE_MAX_MS) : 0;
+const idlePause_ms = () => base === PORTAL ? Math.min((Date.now() - lastActivity_ms) / 10, IDLE_PAUSE_MAX_MS) : 0;
 
 /** Return the last answer of a path, and ask again if it is older than `every_ms`. A view calls this whenever it is
  * drawn, which is at least once a second, so it needs no timers of its own.
@@ -120,7 +122,7 @@ export function read(path, every_ms = 4_000) {
   }
   reading.used_ms = now;
   reading.freshness.isFollowed = every_ms <= FOLLOWED_MS;
-  reading.freshness.show();
+  reading.freshness.markUsed();
   const isDue = now - reading.asked_ms >= Math.max(reading.failure ? RETRY_MS : every_ms, idlePause_ms());
   if (isDue && !reading.asking && session.token && !document.hidden) refresh(path, reading);
   return reading;
@@ -132,7 +134,7 @@ async function refresh(path, reading) {
   reading.asked_ms = Date.now();
   reading.freshness.asked();
   try {
-    reading.value = await ask(path);
+    reading.value = await callApi(path);
     reading.failure = null;
     reading.freshness.answered();
   } catch (failure) {
@@ -143,13 +145,13 @@ async function refresh(path, reading) {
     else reading.freshness.failed(reading.failure);
   }
   reading.asking = false;
-  news.dispatchEvent(new Event("change"));
+  pageEvents.dispatchEvent(new Event("change"));
 }
 
 /** Read everything again at once, after an act. */
-export function reread() {
+export function rereadAll() {
   noteActivity();
   for (const reading of readings.values()) reading.asked_ms = -Infinity;
-  news.dispatchEvent(new Event("acted"));
-  news.dispatchEvent(new Event("change"));
+  pageEvents.dispatchEvent(new Event("acted"));
+  pageEvents.dispatchEvent(new Event("change"));
 }

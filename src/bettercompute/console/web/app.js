@@ -1,13 +1,13 @@
 // @ts-check
 /** How the console and the portal run: the session, links within the page, and when it is drawn. */
 import {
-  ask,
   base,
+  callApi,
   CONSOLE,
-  news,
   noteActivity,
+  pageEvents,
   PORTAL,
-  reread,
+  rereadAll,
   RETRY_MS,
   session,
   SESSION_KEY,
@@ -16,30 +16,31 @@ import {
 import { closeDialog } from "./dialog.js";
 import { guardDrafts } from "./drafts.js";
 import { inPortal, isCustomersBookmark } from "./former_views.js";
-import { draw, frame, go, OWNER_LABEL } from "./frame.js";
+import { draw, frame, navigate, OWNER_LABEL } from "./frame.js";
 import { followLink, returnFromIssuer, signIn, takeLinkFromAddress, takeTokenFromAddress } from "./sign_in.js";
 
 /** `paint` draws the whole page. `prepare` reads what the page needs after a sign-in.
  * @typedef {{paint: () => void, prepare?: () => Promise<unknown>}} App */
 
 export const signedIn = {
-  /** Whatever the address or the browser had to sign in with has been tried. */
+  /** The stored session, and any token or link in the URL, have been tried. */
   hasBegun: false,
   /** The session has ended while the page was open. */
   hasEnded: false,
-  /** Why it is not known yet whether the session is valid, or "". Null: it is known. @type {string | null} */
+  /** Null, unless the stored session is being checked. Then it is why the last try failed, or "".
+   * @type {string | null} */
   resuming: null,
 };
 
 /** @type {App} */ let app;
-let isDrawing = false, firstAccount = "";
-/** How far the page was scrolled at an address, for the way back. @type {Map<string, number>} */
-const places = new Map();
+let isDrawQueued = false, firstTokenName = "";
+/** How far the page was scrolled at a URL, for the way back. @type {Map<string, number>} */
+const scrollPositions = new Map();
 
 /** The scroll handler of `main`. @param {any} event */
-export const keepPlace = ({ target }) => places.set(location.href, target.scrollTop);
+export const rememberScroll = ({ target }) => scrollPositions.set(location.href, target.scrollTop);
 
-/** Draw the page from now on, and sign in with what the address or the browser has. @param {App} given */
+/** Draw the page from now on, and sign in with what the URL or the browser has. @param {App} given */
 export async function runApp(given) {
   // A sign-in link is for a customer, also one that an earlier release made.
   if (base === CONSOLE && location.hash.startsWith("#link=")) return location.replace(PORTAL + location.hash);
@@ -51,42 +52,42 @@ export async function runApp(given) {
   frame.me ??= await resume();
   if (!frame.me && token) await signIn(token);
   if (link) await followLink(link);
-  firstAccount = account();
+  firstTokenName = tokenName();
   signedIn.hasBegun = true;
   draw();
 }
 
-/** Begin, or go on, with a session. */
-export async function goOn() {
-  firstAccount ||= account();
+/** Show the page after a sign-in, in this tab or another. */
+export async function continueSignedIn() {
+  firstTokenName ||= tokenName();
   // Nothing that one token was shown may stay for another.
-  if (frame.me && account() !== firstAccount) return location.reload();
-  if (!isMisplaced()) await app.prepare?.();
+  if (frame.me && tokenName() !== firstTokenName) return location.reload();
+  if (!isInWrongApp()) await app.prepare?.();
   signedIn.hasEnded = false;
-  reread();
+  rereadAll();
 }
 
-const account = () => frame.me?.name ?? "";
+const tokenName = () => frame.me?.name ?? "";
 
 /** Customers belong in the portal, and staff in the console. */
-const isMisplaced = () => frame.me !== null && Boolean(frame.me.labels?.[OWNER_LABEL]) !== (base === PORTAL);
+const isInWrongApp = () => frame.me !== null && Boolean(frame.me.labels?.[OWNER_LABEL]) !== (base === PORTAL);
 
-/** Take the session to where it belongs. */
-function forward() {
+/** Hand the session from the console to the portal, or the reverse, and go there. */
+function moveToOtherApp() {
   const other = base === PORTAL ? CONSOLE : PORTAL;
   localStorage.setItem(sessionKey(other), session.token);
   session.token = "";
-  news.removeEventListener("change", drawSoon);
+  pageEvents.removeEventListener("change", drawSoon);
   location.replace(other === PORTAL ? inPortal() : other);
 }
 
 /** Draw soon, once for everything that has changed meanwhile. */
 function drawSoon() {
-  if (isDrawing) return;
-  isDrawing = true;
+  if (isDrawQueued) return;
+  isDrawQueued = true;
   queueMicrotask(() => {
-    isDrawing = false;
-    if (isMisplaced()) forward();
+    isDrawQueued = false;
+    if (isInWrongApp()) moveToOtherApp();
     else app.paint();
   });
 }
@@ -99,7 +100,7 @@ async function resume() {
   draw();
   while (session.token && !me) {
     try {
-      me = await ask("/v1/me");
+      me = await callApi("/v1/me");
     } catch (error) {
       const failure = /** @type {import("./api.js").Failure} */ (error);
       if (failure.isRefusal) break;
@@ -112,7 +113,7 @@ async function resume() {
   return me;
 }
 
-function end() {
+function noteSessionEnded() {
   signedIn.hasEnded = frame.me !== null;
   draw();
 }
@@ -123,23 +124,23 @@ function followWithinPage(event) {
   const isOurs = link && link.origin === location.origin && link.pathname.startsWith(base) && !link.target;
   if (!isOurs || event.button || event.ctrlKey || event.metaKey || event.shiftKey) return;
   event.preventDefault();
-  go(link.pathname + link.search);
+  navigate(link.pathname + link.search);
 }
 
 function goBack() {
-  const place = places.get(location.href) ?? 0;
+  const scrollTop = scrollPositions.get(location.href) ?? 0;
   closeDialog();
   // After the drawing.
-  queueMicrotask(() => document.querySelector("main")?.scrollTo(0, place));
+  queueMicrotask(() => document.querySelector("main")?.scrollTo(0, scrollTop));
 }
 
 /** Tabs share the session, so signing in or out in one does it in all. @param {StorageEvent} event */
 async function followOtherTab({ key, newValue }) {
   if (key !== SESSION_KEY) return;
   const me = newValue && await resume();
-  if (!me) return end();
+  if (!me) return noteSessionEnded();
   frame.me = me;
-  goOn();
+  continueSignedIn();
 }
 
 function listen() {
@@ -149,8 +150,8 @@ function listen() {
   addEventListener("resize", draw);
   addEventListener("storage", followOtherTab);
   matchMedia("(prefers-color-scheme: dark)").addEventListener("change", draw);
-  news.addEventListener("change", drawSoon);
-  news.addEventListener("ended", end);
+  pageEvents.addEventListener("change", drawSoon);
+  pageEvents.addEventListener("ended", noteSessionEnded);
   for (const type of ["pointermove", "pointerdown", "wheel", "keydown", "input", "popstate", "visibilitychange"]) {
     addEventListener(type, noteActivity, { capture: true, passive: true });
   }

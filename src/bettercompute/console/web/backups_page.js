@@ -1,22 +1,24 @@
 // @ts-check
 /** The plans that back instances up, and the storage that holds their backups. */
-import { ask, read } from "./api.js";
-import { checkbox, choice, field, fields, fold, formDialog } from "./dialog.js";
+import { callApi, read } from "./api.js";
+import { checkbox, choice, field, fieldRow, fold, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { mainOffer, offer } from "./frame.js";
-import { bitRate, duration_ms, whole } from "./inputs.js";
+import { buttonIfAllowed, mainButtonIfAllowed } from "./frame.js";
+import { parseBitRate, parseDuration_ms, parseInteger } from "./inputs.js";
 import { quiet, table, withCode } from "./lists.js";
-import { badge, emptyState, loaded, pageHead, panel } from "./parts.js";
+import { badge, emptyState, pageHead, panel, whenLoaded } from "./parts.js";
 import { shellLine } from "./run_request.js";
 import { exactRate, number, size, speed } from "./words.js";
 
 /** @typedef {Record<string, any>} Values */
 
-const ADMIN = { needs: "admin", whole: true };
+const ADMIN = { needs: "admin", unscoped: true };
 const PERIODS = ["daily", "weekly", "monthly"];
-// Each counts all backups or instances.
+const STORE_OF_CONFIG_FILE = "configured";
+// The API counts all backups or instances for each answer.
 const EVERY_MS = 10_000;
-/** @type {Record<string, {text: string, url: string, login: string, holds: string}>} */
+/** The kinds of storage. `url` and `login` are options of the command line, and `holds` is the secret's content.
+ * @type {Record<string, {text: string, url: string, login: string, holds: string}>} */
 const KINDS = {
   s3: { text: "S3", url: "--s3", login: "--login", holds: "ACCESS_KEY:SECRET_KEY" },
   "signed-http": {
@@ -28,20 +30,20 @@ const KINDS = {
   http: { text: "HTTP, shared password", url: "--http", login: "--login", holds: "USER:PASSWORD" },
 };
 
-export const readPlans = () => read("/v1/backup-plans?limit=500", EVERY_MS);
+export const readBackupPlans = () => read("/v1/backup-plans?limit=500", EVERY_MS);
 const readStores = () => read("/v1/stores?limit=500", EVERY_MS);
 
 /** In the largest unit that is exact. @param {number} ms */
-function span(ms) {
+function durationText(ms) {
   const [unit_ms, unit] = /** @type {const} */ ([[86_400_000, "d"], [3_600_000, "h"], [60_000, "m"]])
     .find(([unit_ms]) => ms % unit_ms === 0) ?? [1_000, "s"];
   return ms ? `${ms / unit_ms}${unit}` : "0";
 }
 
 export function backupsPage() {
-  const plans = readPlans(), stores = readStores(), hasStore = stores.value?.items.length > 0;
-  const addPlan = hasStore && mainOffer("Add a plan…", ADMIN, () => planDialog(null));
-  const addStore = (hasStore ? offer : mainOffer)("Add backup storage…", ADMIN, addStoreDialog);
+  const plans = readBackupPlans(), stores = readStores(), hasStore = stores.value?.items.length > 0;
+  const addPlan = hasStore && mainButtonIfAllowed("Add a plan…", ADMIN, () => planDialog(null));
+  const addStore = (hasStore ? buttonIfAllowed : mainButtonIfAllowed)("Add backup storage…", ADMIN, addStoreDialog);
   return [
     pageHead("Backups", {
       lead: "To restore a backup, open its VM.",
@@ -50,7 +52,7 @@ export function backupsPage() {
     panel(
       "Backup plans",
       { lead: "A plan backs up each VM that has it, once a day.", actions: addPlan },
-      loaded(
+      whenLoaded(
         plans,
         ({ items }) =>
           items.length ? plansTable(items) : quiet(hasStore ? "No plans yet." : "Add backup storage first."),
@@ -59,7 +61,7 @@ export function backupsPage() {
     panel(
       "Backup storage",
       { actions: hasStore && addStore },
-      loaded(
+      whenLoaded(
         stores,
         ({ items }) =>
           hasStore
@@ -78,17 +80,19 @@ const plansTable = (plans) =>
       `${number(instances)} `,
       overdue > 0 && h("a", { href: "/console/health" }, badge("warn", `${number(overdue)} overdue`)),
     ],
-    "Each day at": ({ at, spread_ms }) => at + (spread_ms ? `, spread over ${span(spread_ms)}` : ""),
-    Keeps: (plan) => PERIODS.flatMap((one) => plan[`keep_${one}`] ? `${plan[`keep_${one}`]} ${one}` : []).join(", "),
-    Verification: ({ verify_every_ms }) => verify_every_ms ? `Every ${span(verify_every_ms)}` : "Never",
+    "Each day at": ({ at, spread_ms }) => at + (spread_ms ? `, spread over ${durationText(spread_ms)}` : ""),
+    Keeps: (plan) =>
+      PERIODS.flatMap((period) => plan[`keep_${period}`] ? `${plan[`keep_${period}`]} ${period}` : []).join(", "),
+    Verification: ({ verify_every_ms }) => verify_every_ms ? `Every ${durationText(verify_every_ms)}` : "Never",
     "Bandwidth per host": ({ bandwidth_bits_per_second: bits }) => bits ? speed(bits) : "No limit",
     Storage: ({ store }) => store,
     "": (plan) =>
       h(
         "div",
         { class: "acts" },
-        offer("Change…", ADMIN, () => planDialog(plan)),
-        !plan.instances && offer("Remove…", ADMIN, () => removeDialog("backup-plans", plan.name, "Its backups stay.")),
+        buttonIfAllowed("Change…", ADMIN, () => planDialog(plan)),
+        !plan.instances &&
+          buttonIfAllowed("Remove…", ADMIN, () => removeDialog("backup-plans", plan.name, "Its backups stay.")),
       ),
   });
 
@@ -105,9 +109,9 @@ const storesTable = (stores) =>
       h(
         "div",
         { class: "acts" },
-        !store.default && offer("Make default…", ADMIN, () => defaultDialog(store.name)),
-        !store.backups && store.name !== "configured" &&
-          offer("Remove…", ADMIN, () => removeDialog("stores", store.name, "It holds no backup.")),
+        !store.default && buttonIfAllowed("Make default…", ADMIN, () => defaultDialog(store.name)),
+        !store.backups && store.name !== STORE_OF_CONFIG_FILE &&
+          buttonIfAllowed("Remove…", ADMIN, () => removeDialog("stores", store.name, "It holds no backup.")),
       ),
   });
 
@@ -116,32 +120,34 @@ function planDialog(plan) {
   /** @type {Values[]} */ const stores = readStores().value?.items ?? [];
   /** @type {Values} */ const values = {
     name: plan?.name ?? "",
-    store: plan?.store ?? stores.find((one) => one.default)?.name,
+    store: plan?.store ?? stores.find((store) => store.default)?.name,
     at: plan?.at ?? "02:00 UTC",
-    spread: plan ? span(plan.spread_ms) : "2h",
-    ...Object.fromEntries(PERIODS.map((one) => [one, String(plan?.[`keep_${one}`] ?? (one === "daily" ? 7 : 0))])),
-    verify: plan ? plan.verify_every_ms ? span(plan.verify_every_ms) : "" : "30d",
+    spread: plan ? durationText(plan.spread_ms) : "2h",
+    ...Object.fromEntries(
+      PERIODS.map((period) => [period, String(plan?.[`keep_${period}`] ?? (period === "daily" ? 7 : 0))]),
+    ),
+    verify: plan ? plan.verify_every_ms ? durationText(plan.verify_every_ms) : "" : "30d",
     bandwidth: plan?.bandwidth_bits_per_second ? exactRate(plan.bandwidth_bits_per_second) : "",
   };
   /** @returns {Values} */
   const body = () => ({
     store: values.store,
     at: values.at.trim(),
-    spread_ms: duration_ms(values.spread) ?? 0,
-    ...Object.fromEntries(PERIODS.map((one) => [`keep_${one}`, whole(values[one]) ?? 0])),
-    verify_every_ms: duration_ms(values.verify) ?? 0,
-    bandwidth_bits_per_second: bitRate(values.bandwidth) ?? 0,
+    spread_ms: parseDuration_ms(values.spread) ?? 0,
+    ...Object.fromEntries(PERIODS.map((period) => [`keep_${period}`, parseInteger(values[period]) ?? 0])),
+    verify_every_ms: parseDuration_ms(values.verify) ?? 0,
+    bandwidth_bits_per_second: parseBitRate(values.bandwidth) ?? 0,
   });
   formDialog(plan ? `Change the plan ${plan.name}` : "Add a backup plan", {
     button: plan ? "Save" : "Add",
     content: () => [
-      fields(
+      fieldRow(
         !plan && field("Name", values, "name", { placeholder: "e.g. nightly" }),
-        choice("Backup storage", values, "store", stores.map((one) => one.name)),
+        choice("Backup storage", values, "store", stores.map((store) => store.name)),
       ),
-      fields(field("Each day at", values, "at"), field("Spread over", values, "spread")),
-      fields(...PERIODS.map((one) => field(`Keep ${one}`, values, one, { inputmode: "numeric" }))),
-      fields(
+      fieldRow(field("Each day at", values, "at"), field("Spread over", values, "spread")),
+      fieldRow(...PERIODS.map((period) => field(`Keep ${period}`, values, period, { inputmode: "numeric" }))),
+      fieldRow(
         field("Verify every", values, "verify", { placeholder: "Never" }),
         field("Bandwidth on each host", values, "bandwidth", { placeholder: "No limit" }),
       ),
@@ -152,15 +158,15 @@ function planDialog(plan) {
       const given = body(), bits = given.bandwidth_bits_per_second;
       return shellLine([
         ...["better-compute", "backup-plans", plan ? "set" : "add", values.name.trim() || "NAME"],
-        ...["--store", given.store, "--at", given.at, "--spread", span(given.spread_ms)],
-        ...PERIODS.flatMap((one) => [`--keep-${one}`, String(given[`keep_${one}`])]),
-        ...["--verify-every", span(given.verify_every_ms), "--bandwidth", bits ? exactRate(bits) : "none"],
+        ...["--store", given.store, "--at", given.at, "--spread", durationText(given.spread_ms)],
+        ...PERIODS.flatMap((period) => [`--keep-${period}`, String(given[`keep_${period}`])]),
+        ...["--verify-every", durationText(given.verify_every_ms), "--bandwidth", bits ? exactRate(bits) : "none"],
       ]);
     },
     submit: (key) =>
       plan
-        ? ask(`/v1/backup-plans/${plan.name}`, { method: "PATCH", body: body() })
-        : ask("/v1/backup-plans", { method: "POST", body: { ...body(), name: values.name.trim() }, key }),
+        ? callApi(`/v1/backup-plans/${plan.name}`, { method: "PATCH", body: body() })
+        : callApi("/v1/backup-plans", { method: "POST", body: { ...body(), name: values.name.trim() }, key }),
   });
 }
 
@@ -178,7 +184,7 @@ function addStoreDialog() {
   formDialog("Add backup storage", {
     button: "Test and add",
     content: () => [
-      fields(
+      fieldRow(
         field("Name", values, "name", { placeholder: "e.g. offsite" }),
         choice("Type", values, "kind", Object.entries(KINDS).map(([value, { text }]) => ({ value, text }))),
         values.kind === "s3" && field("Region", values, "region", { placeholder: "us-east-1" }),
@@ -204,7 +210,7 @@ function addStoreDialog() {
         ...["--recovery-key", recovery_key || "KEY", ...allow_overwrites ? ["--allow-overwrites"] : []],
       ]);
     },
-    submit: (key) => ask("/v1/stores", { method: "POST", body: body(), key }),
+    submit: (key) => callApi("/v1/stores", { method: "POST", body: body(), key }),
   });
 }
 
@@ -214,14 +220,14 @@ const defaultDialog = (name) =>
     button: "Make default",
     content: () => h("p", null, "Cold migrations, and backups without a plan, use it from now on."),
     command: () => shellLine(["better-compute", "stores", "set", name, "--default"]),
-    submit: () => ask(`/v1/stores/${name}`, { method: "PATCH", body: { default: true } }),
+    submit: () => callApi(`/v1/stores/${name}`, { method: "PATCH", body: { default: true } }),
   });
 
-/** @param {string} noun @param {string} name @param {string} says */
-const removeDialog = (noun, name, says) =>
+/** @param {string} noun @param {string} name @param {string} effect */
+const removeDialog = (noun, name, effect) =>
   formDialog(`Remove ${name}`, {
     button: "Remove",
-    content: () => h("p", null, says),
+    content: () => h("p", null, effect),
     command: () => shellLine(["better-compute", noun, "remove", name]),
-    submit: () => ask(`/v1/${noun}/${name}`, { method: "DELETE" }),
+    submit: () => callApi(`/v1/${noun}/${name}`, { method: "DELETE" }),
   });

@@ -1,15 +1,15 @@
 // @ts-check
 /** `Book…`: a form beside the calendar, which asks where and when the booking fits while it is typed. */
-import { ask } from "./api.js";
+import { callApi } from "./api.js";
 import { bookingBody, bookingCommand, movedTimes } from "./booking_request.js";
-import { siteChoice, splitWarnings } from "./booking_sites.js";
-import { holds, period, shortModel } from "./bookings.js";
-import { seek } from "./calendar.js";
+import { distanceWarnings, siteChoice } from "./booking_sites.js";
+import { holds, shortModel, shownPeriod } from "./bookings.js";
+import { scrollToNode } from "./calendar.js";
 import { daysAfter, HOUR_MS, periodAround, snapped } from "./calendar_times.js";
-import { choice, field, fields, fold, formView, sidePanel } from "./dialog.js";
+import { choice, field, fieldRow, fold, formView, sidePanel } from "./dialog.js";
 import { h } from "./dom.js";
-import { draw, want } from "./frame.js";
-import { localMoment } from "./inputs.js";
+import { draw, setUrlParams } from "./frame.js";
+import { dateTimeValue } from "./inputs.js";
 import { hosts } from "./instances.js";
 import { withCode } from "./lists.js";
 import { Preview } from "./preview.js";
@@ -47,11 +47,11 @@ export function openBook(dragged) {
       nodes: String(node_ids.length),
       model,
       node_ids: node_ids.join(", "),
-      starts_at: from > Date.now() ? localMoment(from) : "",
-      ends_at: localMoment(until),
+      starts_at: from > Date.now() ? dateTimeValue(from) : "",
+      ends_at: dateTimeValue(until),
     });
   }
-  want({ booking: "", node: "" });
+  setUrlParams({ booking: "", node: "" });
   const first = dragged ? "[name=owner]" : "input";
   queueMicrotask(() => /** @type {HTMLElement | null} */ (document.querySelector(`.create ${first}`))?.focus());
 }
@@ -70,7 +70,7 @@ export function bookPanel(models) {
 }
 
 /** What the calendar shows of the open form. */
-export const outlines = () => document.querySelector(".create form") && form ? form.outlines : [];
+export const formOutlines = () => document.querySelector(".create form") && form ? form.outlines : [];
 
 /** @param {Record<string, any>} body */
 const timeOf = ({ starts_at, ends_at }) => ({
@@ -80,11 +80,11 @@ const timeOf = ({ starts_at, ends_at }) => ({
 
 /** Ask whether it fits, and if not, where it would be at the next free time. @param {Record<string, any>} body */
 async function fitOf(body) {
-  const preview = (times = {}) => ask("/v1/capacity/preview", { method: "POST", body: { ...body, ...times } });
+  const preview = (times = {}) => callApi("/v1/capacity/preview", { method: "POST", body: { ...body, ...times } });
   const answer = await preview(), { node_ids, device_ids, text, next_free_at, warnings } = answer;
   if (node_ids.length) return { body, why: "", times: null, device_ids, warnings };
   const times = next_free_at && movedTimes(body, next_free_at, Date.now()), later = times && await preview(times);
-  // Where waiting does not help, the API names the cure.
+  // Where waiting does not help, the API's text names the fix.
   const why = times ? whyNot(answer) : text.replace(/^fits nowhere: /, "");
   if (!later?.node_ids.length) return { body, why, times: null, device_ids: {}, warnings: [] };
   return { body, why, times, device_ids: later.device_ids, warnings: later.warnings };
@@ -97,18 +97,18 @@ class BookForm {
     nodes: "1",
     model: "",
     site: "",
-    ends_at: localMoment(daysAfter(Math.max(snapped(Date.now(), HOUR_MS), period().from), 1)),
-    starts_at: period().from > Date.now() ? localMoment(period().from) : "",
+    ends_at: dateTimeValue(daysAfter(Math.max(snapped(Date.now(), HOUR_MS), shownPeriod().from), 1)),
+    starts_at: shownPeriod().from > Date.now() ? dateTimeValue(shownPeriod().from) : "",
   };
   /** @type {string[]} */ models = [];
   opener = /** @type {HTMLElement | null} */ (document.activeElement);
   /** Where the calendar was last taken to. */
-  #followed = "";
+  #revealed = "";
 
   /** @type {Preview<Fit>} */
   #preview = new Preview(() => bookingBody({ ...this.values, owner: "" }), async (body) => {
     const fit = await fitOf(body);
-    if (form === this) this.#follow(fit);
+    if (form === this) this.#reveal(fit);
     return fit;
   });
 
@@ -120,24 +120,24 @@ class BookForm {
     content: () => this.#content(),
     command: () => bookingCommand(["create"], this.#body()),
     submit: async (key) => {
-      const { booking_id } = await ask("/v1/bookings", { method: "POST", body: this.#body(), key });
-      if (form === this) want({ booking: booking_id });
+      const { booking_id } = await callApi("/v1/bookings", { method: "POST", body: this.#body(), key });
+      if (form === this) setUrlParams({ booking: booking_id });
     },
   }, () => form === this && close());
 
-  /** Other times than those typed are booked only while the button names them. */
+  /** If the typed times do not fit, the preview's later times replace them. The button then names those. */
   #body() {
     return { ...bookingBody(this.values), ...this.#preview.current?.times };
   }
 
   /** Bring the outline into sight when it has moved. @param {Fit} fit */
-  #follow({ body, times, device_ids }) {
+  #reveal({ body, times, device_ids }) {
     const [node_id] = Object.keys(device_ids), { starts_at } = times ?? body, place = `${node_id} ${starts_at}`;
-    if (!node_id || place === this.#followed || !document.querySelector(".calendar")) return;
-    this.#followed = place;
-    seek(node_id);
-    const { from } = timeOf(times ?? body), shown = period();
-    if (from < shown.from || from >= shown.until) want({ from: iso(periodAround(shown.span, from).from) });
+    if (!node_id || place === this.#revealed || !document.querySelector(".calendar")) return;
+    this.#revealed = place;
+    scrollToNode(node_id);
+    const { from } = timeOf(times ?? body), shown = shownPeriod();
+    if (from < shown.from || from >= shown.until) setUrlParams({ from: iso(periodAround(shown.span, from).from) });
   }
 
   /** @returns {import("./calendar.js").Outline[]} */
@@ -145,12 +145,14 @@ class BookForm {
     if (!this.#preview.value) return [];
     const { body, why, times, device_ids } = this.#preview.value;
     const label = `new: ${Object.keys(device_ids).length} × ${body.gpus}`;
-    const named = (body.node_ids ?? []).map((/** @type {string} */ id) => [
+    const gpusOfNamedNodes = (body.node_ids ?? []).map((/** @type {string} */ id) => [
       id,
-      hosts.items.get(id)?.gpus.map((one) => one.device_id) ?? [],
+      hosts.items.get(id)?.gpus.map((gpu) => gpu.device_id) ?? [],
     ]);
     return [
-      ...why ? [{ ...timeOf(body), device_ids: Object.fromEntries(named), label: "does not fit", refused: true }] : [],
+      ...why
+        ? [{ ...timeOf(body), device_ids: Object.fromEntries(gpusOfNamedNodes), label: "does not fit", refused: true }]
+        : [],
       { ...timeOf(times ?? body), device_ids, label },
     ];
   }
@@ -160,7 +162,7 @@ class BookForm {
     this.#preview.watch(`${holds.version} ${hosts.version}`);
     const models = this.models.filter(Boolean).map((value) => ({ value, text: shortModel(value) }));
     return [
-      fields(
+      fieldRow(
         field("Nodes", values, "nodes", numeric),
         field("GPUs on each", values, "gpus", { ...numeric, required: true }),
         choice("Model", values, "model", [{ value: "", text: "Any" }, ...models]),
@@ -172,7 +174,7 @@ class BookForm {
         field("Until", values, "ends_at", { ...moment, required: true }),
         h("small", { class: "quiet" }, `${timeZone()}. Without a start, it begins at once.`),
       ),
-      fields(
+      fieldRow(
         field("Customer", values, "owner", { name: "owner", placeholder: "optional" }),
         siteChoice(values),
         field("Only on", values, "node_ids", { placeholder: "any node" }),
@@ -181,11 +183,11 @@ class BookForm {
         "div",
         { class: "placement", "aria-live": "polite" },
         this.#placement(),
-        splitWarnings(this.#preview.value?.warnings ?? []),
+        distanceWarnings(this.#preview.value?.warnings ?? []),
       ),
       fold(
         "Host resources and binding",
-        fields(
+        fieldRow(
           field("vCPUs on each", values, "vcpus", { ...numeric, placeholder: "no limit" }),
           field("Memory on each", values, "memory_bytes", { placeholder: "no limit" }),
         ),
@@ -201,7 +203,7 @@ class BookForm {
     const { body, why, times, device_ids } = fit, where = listed(Object.keys(device_ids), 3);
     const { from, until } = timeOf(times ?? body);
     if (!why) return [h("b", { class: "fits" }, `Fits on ${where}`), h("p", { class: "quiet" }, during(from, until))];
-    const anywhere = () => {
+    const tryAnyNode = () => {
       this.values.node_ids = "";
       draw();
     };
@@ -209,7 +211,7 @@ class BookForm {
       h("p", null, h("b", { class: "alarm" }, "Does not fit: "), withCode(why)),
       times && h("b", { class: "fits" }, `Next free ${when(from)}`),
       times && h("p", { class: "quiet" }, `${during(from, until)}, on ${where}`),
-      body.node_ids && h("button", { type: "button", onclick: anywhere }, "Try any node"),
+      body.node_ids && h("button", { type: "button", onclick: tryAnyNode }, "Try any node"),
     ];
   }
 }

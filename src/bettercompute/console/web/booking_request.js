@@ -1,6 +1,6 @@
 // @ts-check
 /** What the forms of bookings mean: the bodies for `/v1/bookings`, and the command lines that do the same. */
-import { bytes, entries, moment, whole } from "./inputs.js";
+import { parseBytes, parseDateTime, parseInteger, splitList } from "./inputs.js";
 import { shellLine } from "./run_request.js";
 import { exactSize, iso } from "./words.js";
 
@@ -26,17 +26,18 @@ const TEXTS = ["model", "site", "owner", "binding", "selector"];
 
 /** The body of a booking, from the fields that were filled in. Throws if one cannot be read. @param {Values} typed */
 export function bookingBody(typed) {
-  const [from, until] = [moment(typed.starts_at), moment(typed.ends_at)], node_ids = entries(typed.node_ids);
+  const [from, until] = [parseDateTime(typed.starts_at), parseDateTime(typed.ends_at)],
+    node_ids = splitList(typed.node_ids);
   if (until === undefined) throw new Error("Say until when the GPUs are booked.");
-  if (whole(typed.gpus) === undefined) throw new Error("Say how many GPUs are booked on each node.");
+  if (parseInteger(typed.gpus) === undefined) throw new Error("Say how many GPUs are booked on each node.");
   return Object.fromEntries(
     Object.entries({
-      gpus: whole(typed.gpus),
-      nodes: whole(typed.nodes),
+      gpus: parseInteger(typed.gpus),
+      nodes: parseInteger(typed.nodes),
       starts_at: from === undefined ? "" : iso(from),
       ends_at: iso(until),
-      vcpus: whole(typed.vcpus),
-      memory_bytes: bytes(typed.memory_bytes),
+      vcpus: parseInteger(typed.vcpus),
+      memory_bytes: parseBytes(typed.memory_bytes),
       node_ids: node_ids.length ? node_ids : "",
       ...Object.fromEntries(TEXTS.map((name) => [name, typed[name]?.trim()])),
     }).filter(([, value]) => value !== undefined && value !== ""),

@@ -3,7 +3,7 @@
 import { read } from "./api.js";
 import { choice } from "./dialog.js";
 import { h } from "./dom.js";
-import { mark } from "./lists.js";
+import { stateDot } from "./lists.js";
 
 const SITES_EVERY_MS = 60_000;
 
@@ -16,4 +16,4 @@ export function siteChoice(values) {
 }
 
 /** @param {string[]} warnings */
-export const splitWarnings = (warnings) => warnings.map((text) => h("p", null, mark("warning"), " ", text));
+export const distanceWarnings = (warnings) => warnings.map((text) => h("p", null, stateDot("warning"), " ", text));

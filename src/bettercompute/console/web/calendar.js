@@ -1,31 +1,32 @@
 // @ts-check
 /** The calendar of the GPUs: a row for each node, a lane for each GPU, and above them how many are free. Only visible
  * rows are drawn. */
-import { shortModel, worry } from "./bookings.js";
-import { midnight, runsOf, snapped, SPANS, ticksOf } from "./calendar_times.js";
+import { shortModel, troubleOf } from "./bookings.js";
+import { laneRunsOf, midnight, snapped, SPANS, ticksOf } from "./calendar_times.js";
 import { customerName } from "./customer_names.js";
 import { h } from "./dom.js";
-import { address, asked, draw } from "./frame.js";
+import { draw, urlParam, urlWith } from "./frame.js";
 import { instances } from "./instances.js";
-import { mark } from "./lists.js";
+import { stateDot } from "./lists.js";
 import { clock, counted, during, listed, number, timeOfDay, timeZone, weekday } from "./words.js";
-import { wall } from "./zone.js";
+import { wallClock } from "./zone.js";
 
 /** @typedef {import("./bookings.js").Hold} Hold */
 /** @typedef {import("./calendar_times.js").Period} Period */
-/** @typedef {{host: import("./instances.js").Host, gpus: import("./instances.js").Gpu[], lanes: string[], closed: Set<string>, holds: Hold[], top: number, height: number, bottom: number}} Row */
+/** One node. `lanes`: the device ids of its GPUs. `closed`: those that take no new booking.
+ * @typedef {{host: import("./instances.js").Host, gpus: import("./instances.js").Gpu[], lanes: string[], closed: Set<string>, holds: Hold[], top: number, height: number, bottom: number}} Row */
 /** GPUs that are about to be booked, by node. `refused`: where they were asked for and do not fit.
  * @typedef {{from: number, until: number, device_ids: Record<string, string[]>, label: string, refused?: boolean}} Outline */
 /** @typedef {{from: number, until: number, node_ids: string[], gpus: number, model: string}} Dragged */
 /** `free`: the least number of free GPUs in equal parts of the period. `found`: the holds to darken.
  * `book`: what a drag does; null if the token may not book.
- * @typedef {{period: Period, rows: Row[], free: number[], total: number, found: Set<Hold> | null, outlines: Outline[], book: ((dragged: Dragged) => void) | null, isStale: boolean}} Wish */
+ * @typedef {{period: Period, rows: Row[], free: number[], total: number, found: Set<Hold> | null, outlines: Outline[], book: ((dragged: Dragged) => void) | null, isStale: boolean}} CalendarProps */
 
-const ROW_PX = 32, LANE_MIN_PX = 4, LANE_MAX_PX = 24, GAP_PX = 6, BEYOND_PX = 200, NOTE_PX = 18, DRAG_MIN_PX = 4;
+const ROW_PX = 32, LANE_MIN_PX = 4, LANE_MAX_PX = 24, GAP_PX = 6, OVERSCAN_PX = 200, NOTE_PX = 18, DRAG_MIN_PX = 4;
 // A smaller bar has no words.
 const LABEL_HEIGHT_PX = 11, LABEL_WIDTH_PX = 30;
 
-/** What was drawn last. @type {Wish | null} */
+/** What was drawn last. @type {CalendarProps | null} */
 let shown = null;
 /** Two corners: a moment, and a height among the rows.
  * @type {{begin: {at: number, y: number}, end: {at: number, y: number}, x: number, hasMoved: boolean} | null} */
@@ -33,13 +34,13 @@ let drag = null;
 /** The booking under the pointer or the keyboard, or a sentence about the strip. @type {Hold | string | null} */
 let pointed = null;
 /** The row that Tab reaches, and the row to scroll to. */
-let tabStop = "", sought = "";
+let tabStop = "", scrollTarget = "";
 
-/** Give each row its height and its place. The lanes of few nodes grow until they fill `room_px`.
- * @param {Omit<Row, "top" | "height" | "bottom">[]} rows @param {number} room_px @returns {Row[]} */
-export function stacked(rows, room_px) {
+/** Give each row its height and its place. The lanes of few nodes grow until they fill `available_px`.
+ * @param {Omit<Row, "top" | "height" | "bottom">[]} rows @param {number} available_px @returns {Row[]} */
+export function layOutRows(rows, available_px) {
   const notes_px = rows.map((row) => notesOf(row).length * NOTE_PX);
-  const left_px = notes_px.reduce((left, one) => left - one - GAP_PX, room_px);
+  const left_px = notes_px.reduce((left, note_px) => left - note_px - GAP_PX, available_px);
   const lanes = rows.reduce((sum, row) => sum + row.lanes.length, 0);
   const lane_px = Math.max(LANE_MIN_PX, Math.min(LANE_MAX_PX, Math.floor(left_px / lanes)));
   let bottom = 0;
@@ -51,55 +52,57 @@ export function stacked(rows, room_px) {
 }
 
 /** Scroll to a node's row at the next drawing. @param {string} node_id */
-export const seek = (node_id) => sought = node_id;
+export const scrollToNode = (node_id) => scrollTarget = node_id;
 
 /** What the pointer is at, as a sentence, or "". */
-export const caption = () => typeof pointed === "string" ? pointed : pointed ? described(pointed) : "";
+export const caption = () => typeof pointed === "string" ? pointed : pointed ? describeHold(pointed) : "";
 
 /** @param {Hold} hold */
-const described = (hold) =>
+const describeHold = (hold) =>
   `${customerName(hold.owner) || "No customer"}: ${counted(hold.device_ids.length, "GPU")} of ${hold.node_id}, ` +
-  `${during(hold.from, hold.until)}, ${worry(hold) || hold.state}`;
+  `${during(hold.from, hold.until)}, ${troubleOf(hold) || hold.state}`;
 
 /** @param {Hold | string | null} to */
-const point = (to) => () => {
+const pointAt = (to) => () => {
   pointed = to;
   draw();
 };
 
-/** @param {Period} period @param {number} at */
-const share = ({ from, until }, at) => Math.max(0, Math.min(100, 100 * (at - from) / (until - from)));
+/** Where a moment lies in the period, from 0 to 100. @param {Period} period @param {number} at */
+const percentOf = ({ from, until }, at) => Math.max(0, Math.min(100, 100 * (at - from) / (until - from)));
 
 /** @param {Period} period @param {number} from @param {number} until */
-const across = (period, from, until) => ({
-  left: `${share(period, from)}%`,
-  width: `${share(period, until) - share(period, from)}%`,
+const horizontalStyle = (period, from, until) => ({
+  left: `${percentOf(period, from)}%`,
+  width: `${percentOf(period, until) - percentOf(period, from)}%`,
 });
 
-/** @param {Wish} wish */
-export function calendar(wish) {
-  shown = wish;
-  const { period, rows } = wish, now = Date.now(), ticks = ticksOf(period), last = rows[rows.length - 1];
-  const place = document.querySelector(".calendar"), target = place && rows.find(({ host }) => host.node_id === sought);
-  if (target) scrollTo(place, target, true);
-  if (place) sought = "";
-  else if (sought) requestAnimationFrame(draw);
-  const top = (place?.scrollTop ?? 0) - BEYOND_PX, bottom = top + innerHeight + 2 * BEYOND_PX;
+/** @param {CalendarProps} props */
+export function calendar(props) {
+  shown = props;
+  const { period, rows } = props, now = Date.now(), ticks = ticksOf(period), last = rows[rows.length - 1];
+  const element = document.querySelector(".calendar"),
+    target = element && rows.find(({ host }) => host.node_id === scrollTarget);
+  if (target) scrollTo(element, target, true);
+  // At the first drawing there is no element to scroll yet, so the next frame tries again.
+  if (element) scrollTarget = "";
+  else if (scrollTarget) requestAnimationFrame(draw);
+  const top = (element?.scrollTop ?? 0) - OVERSCAN_PX, bottom = top + innerHeight + 2 * OVERSCAN_PX;
   const visible = rows.filter((row) => row.bottom > top && row.top < bottom);
   const stop = visible.find(({ host }) => host.node_id === tabStop) ??
-    visible.find((row) => row.top >= top + BEYOND_PX);
-  const width_px = place?.querySelector(".lines")?.clientWidth ?? innerWidth;
-  const outlines = drag?.hasMoved ? [draggedOutline(wish)] : wish.outlines;
+    visible.find((row) => row.top >= top + OVERSCAN_PX);
+  const width_px = element?.querySelector(".lines")?.clientWidth ?? innerWidth;
+  const outlines = drag?.hasMoved ? [draggedOutline(props)] : props.outlines;
   return h(
     "section",
     {
       key: "calendar",
-      class: ["calendar", wish.found && "filtered", wish.book && "bookable"].filter(Boolean).join(" "),
+      class: ["calendar", props.found && "filtered", props.book && "bookable"].filter(Boolean).join(" "),
       "aria-label": "calendar",
-      "aria-busy": String(wish.isStale),
+      "aria-busy": String(props.isStale),
       onscroll: draw,
     },
-    head(wish, ticks, now),
+    head(props, ticks, now),
     h(
       "div",
       {
@@ -109,32 +112,32 @@ export function calendar(wish) {
         onpointermove: moveDrag,
         onpointerup: endDrag,
         onpointercancel: cancelDrag,
-        onpointerleave: point(null),
+        onpointerleave: pointAt(null),
       },
-      visible.map((row) => rowView(row, wish, outlines, row === (stop ?? visible[0]), width_px)),
+      visible.map((row) => rowView(row, props, outlines, row === (stop ?? visible[0]), width_px)),
       h(
         "div",
         { key: "lines", class: "lines" },
-        ticks.map((at) => h("span", { style: { left: `${share(period, at)}%` } })),
+        ticks.map((at) => h("span", { style: { left: `${percentOf(period, at)}%` } })),
         now > period.from && now < period.until &&
-          h("span", { class: "now", style: { left: `${share(period, now)}%` } }),
+          h("span", { class: "now", style: { left: `${percentOf(period, now)}%` } }),
       ),
     ),
   );
 }
 
-/** The axis, and the strip of free GPUs. @param {Wish} wish @param {number[]} ticks @param {number} now */
+/** The axis, and the strip of free GPUs. @param {CalendarProps} props @param {number[]} ticks @param {number} now */
 function head({ period, free, total }, ticks, now) {
   const range = `${number(Math.min(...free))} to ${number(Math.max(...free))} of ${number(total)}`;
   const { span, from, until } = period, isNow = now >= from && now < until;
-  const part = (/** @type {number} */ at) =>
-    Math.min(free.length - 1, Math.floor(share(period, at) * free.length / 100));
+  const partAt = (/** @type {number} */ at) =>
+    Math.min(free.length - 1, Math.floor(percentOf(period, at) * free.length / 100));
   const corners = free.flatMap((count, index) =>
     [index, index + 1].map((edge) => `${100 * edge / free.length}% ${100 - 100 * count / total}%`)
   );
   /** @param {number} at */
   function label(at) {
-    const date = wall(at).getUTCDate();
+    const date = wallClock(at).getUTCDate();
     if (span === "day" && at !== midnight(at)) return timeOfDay(at);
     if (span !== "month") return `${weekday(at).slice(0, 3)} ${date}`;
     return String(date);
@@ -143,7 +146,7 @@ function head({ period, free, total }, ticks, now) {
   function onpointermove({ currentTarget, clientX }) {
     const { left, width } = currentTarget.getBoundingClientRect(),
       at = from + (until - from) * (clientX - left) / width;
-    point(`${number(free[part(at)])} of ${number(total)} free around ${clock(snapped(at, SPANS[span].step_ms))}`)();
+    pointAt(`${number(free[partAt(at)])} of ${number(total)} free around ${clock(snapped(at, SPANS[span].step_ms))}`)();
   }
   return h(
     "div",
@@ -156,8 +159,8 @@ function head({ period, free, total }, ticks, now) {
         h(
           "span",
           {
-            class: span === "month" && wall(at).getUTCDay() % 6 === 0 && "weekend",
-            style: across(period, at, ticks[index + 1] ?? until),
+            class: span === "month" && wallClock(at).getUTCDay() % 6 === 0 && "weekend",
+            style: horizontalStyle(period, at, ticks[index + 1] ?? until),
           },
           label(at),
         )
@@ -171,56 +174,57 @@ function head({ period, free, total }, ticks, now) {
         role: "img",
         "aria-label": `${range} GPUs are free`,
         onpointermove,
-        onpointerleave: point(null),
+        onpointerleave: pointAt(null),
       },
       ["edge", "area"].map((name) =>
         h("div", { class: name, style: { clipPath: `polygon(0 100%, ${corners.join()}, 100% 100%)` } })
       ),
-      isNow && h("span", { class: "now", style: { left: `${share(period, now)}%` } }, "now"),
+      isNow && h("span", { class: "now", style: { left: `${percentOf(period, now)}%` } }, "now"),
     ),
   );
 }
 
-/** @param {Row} row @param {Wish} wish @param {Outline[]} outlines @param {boolean} isTabStop
+/** @param {Row} row @param {CalendarProps} props @param {Outline[]} outlines @param {boolean} isTabStop
  * @param {number} width_px of its lanes */
 function rowView(row, { period, found }, outlines, isTabStop, width_px) {
   const { host, gpus, lanes, top, height } = row, { node_id, away_since } = host, lane_px = height / lanes.length;
   const now = Date.now(), dirty = gpus.filter(({ not_clean }) => not_clean);
-  /** A box for each run of neighbouring lanes. The highest has the focus.
+  /** A box for each run of neighbouring lanes. The tallest is the main one, which the keyboard reaches.
    * @param {{from: number, until: number}} time @param {string[]} device_ids
    * @param {(style: any, isMain: boolean, hasRoom: boolean) => any} box */
   const boxes = ({ from, until }, device_ids, box) =>
     until > period.from && from < period.until &&
-    runsOf(lanes, device_ids).sort((a, b) => b[1] - a[1]).map(([first, count], index) => {
+    laneRunsOf(lanes, device_ids).sort((a, b) => b[1] - a[1]).map(([first, count], index) => {
       const size = `${count * lane_px}px`, lineHeight = `${Math.min(count * lane_px, LANE_MAX_PX)}px`;
-      const style = { ...across(period, from, until), top: `${first * lane_px}px`, height: size, lineHeight };
-      const hasRoom = count * lane_px >= LABEL_HEIGHT_PX && parseFloat(style.width) / 100 * width_px >= LABEL_WIDTH_PX;
-      return box(style, index === 0, hasRoom);
+      const style = { ...horizontalStyle(period, from, until), top: `${first * lane_px}px`, height: size, lineHeight };
+      const fitsLabel = count * lane_px >= LABEL_HEIGHT_PX &&
+        parseFloat(style.width) / 100 * width_px >= LABEL_WIDTH_PX;
+      return box(style, index === 0, fitsLabel);
     });
   /** @param {Hold} hold */
   const bar = (hold) =>
-    boxes(hold, hold.device_ids, (style, isMain, hasRoom) =>
+    boxes(hold, hold.device_ids, (style, isMain, fitsLabel) =>
       h("a", {
         key: `${hold.id} ${style.top}`,
         class: [
           "hold",
           hold.at_risk ? "risk" : hold.state,
           found?.has(hold) && "found",
-          hold.booking_id === asked("booking") && "chosen",
+          hold.booking_id === urlParam("booking") && "chosen",
           typeof pointed === "object" && pointed?.booking_id === hold.booking_id && "pointed",
         ].filter(Boolean).join(" "),
-        href: address({ booking: hold.booking_id, node: node_id }),
+        href: urlWith({ booking: hold.booking_id, node: node_id }),
         style,
         tabindex: -1,
         draggable: "false",
-        "aria-label": isMain && described(hold),
+        "aria-label": isMain && describeHold(hold),
         "aria-hidden": !isMain && "true",
-        onpointerenter: point(hold),
-        onpointerleave: point(null),
-        onfocus: point(hold),
-        onblur: point(null),
-      }, hasRoom && [customerName(hold.owner), worry(hold)].filter(Boolean).join(" · ")));
-  const guests = [...Map.groupBy(gpus.filter((one) => one.instance_id), (one) => String(one.instance_id))];
+        onpointerenter: pointAt(hold),
+        onpointerleave: pointAt(null),
+        onfocus: pointAt(hold),
+        onblur: pointAt(null),
+      }, fitsLabel && [customerName(hold.owner), troubleOf(hold)].filter(Boolean).join(" · ")));
+  const gpusByVm = [...Map.groupBy(gpus.filter((gpu) => gpu.instance_id), (gpu) => String(gpu.instance_id))];
   return h(
     "div",
     { key: `row ${node_id}`, class: "node", "data-id": node_id, style: { top: `${top}px`, height: `${height}px` } },
@@ -228,15 +232,15 @@ function rowView(row, { period, found }, outlines, isTabStop, width_px) {
       "a",
       { href: `/console/nodes/${node_id}`, title: node_id, tabindex: isTabStop ? 0 : -1 },
       node_id,
-      h("small", null, away_since ? [mark("disconnected"), `Offline since ${clock(away_since)}`] : about(row)),
+      h("small", null, away_since ? [stateDot("disconnected"), `Offline since ${clock(away_since)}`] : modelsText(row)),
     ),
     h(
       "div",
       { class: host.enabled && !away_since ? "lanes" : "lanes closed", style: { backgroundSize: `1px ${lane_px}px` } },
       row.holds.map(bar),
-      guests.map(([id, own]) => {
+      gpusByVm.map(([id, vmGpus]) => {
         const name = `instance ${instances.watch().items.get(id)?.name ?? ""}`;
-        return boxes(period, own.map((one) => one.device_id), (style, _, hasRoom) =>
+        return boxes(period, vmGpus.map((gpu) => gpu.device_id), (style, _, fitsLabel) =>
           h("a", {
             key: `${id} ${style.top}`,
             class: "hold guest",
@@ -245,23 +249,23 @@ function rowView(row, { period, found }, outlines, isTabStop, width_px) {
             tabindex: -1,
             "aria-label": name,
             title: name,
-          }, hasRoom && name));
+          }, fitsLabel && name));
       }),
       h(
         "div",
         { key: "marks" },
         dirty.length > 0 && h(
           "div",
-          { class: "dirty", style: { left: `${share(period, now)}%` } },
-          dirty.map((one) => h("span", { style: { top: `${gpus.indexOf(one) * lane_px}px`, height: `${lane_px}px` } })),
+          { class: "dirty", style: { left: `${percentOf(period, now)}%` } },
+          dirty.map((gpu) => h("span", { style: { top: `${gpus.indexOf(gpu) * lane_px}px`, height: `${lane_px}px` } })),
         ),
         boxes(
           { from: now, until: period.until },
-          gpus.filter((one) => one.fault).map((one) => one.device_id),
+          gpus.filter((gpu) => gpu.fault).map((gpu) => gpu.device_id),
           (style) => now < period.until && h("span", { class: "fault", style }),
         ),
         notesOf(row).map((note, index) =>
-          h("p", { class: "why", title: note, style: { marginTop: `${index * NOTE_PX}px` } }, mark("failed"), note)
+          h("p", { class: "why", title: note, style: { marginTop: `${index * NOTE_PX}px` } }, stateDot("failed"), note)
         ),
         outlines.map((outline) =>
           Object.hasOwn(outline.device_ids, node_id) &&
@@ -278,44 +282,44 @@ function rowView(row, { period, found }, outlines, isTabStop, width_px) {
 }
 
 /** @param {Row} row */
-function about({ host, gpus }) {
+function modelsText({ host, gpus }) {
   if (!host.enabled) return "Disabled";
   const models = [...Map.groupBy(gpus, ({ model }) => shortModel(model) || "GPU")];
   return models.map(([model, all]) => `${all.length} × ${model}`).join(", ");
 }
 
 /** @param {import("./instances.js").Host} host @param {import("./instances.js").Gpu[]} dirty */
-export const notClean = (host, [first, ...more]) =>
+export const notCleanText = (host, [first, ...more]) =>
   `GPU ${host.gpus.indexOf(first)}${
     more.length ? ` and ${more.length} more are` : " is"
   } not clean: ${first.not_clean}`;
 
 /** Which GPUs have a fault, and why. @param {import("./instances.js").Gpu[]} faulty */
-export const offSale = (faulty) =>
+export const faultText = (faulty) =>
   [...Map.groupBy(faulty, ({ fault, fault_message }) => `(${fault})${fault_message && `: ${fault_message}`}`)]
     .map(([why, alike]) => {
-      const addresses = [...new Set(alike.map((one) => one.parent_id || one.device_id))];
+      const addresses = [...new Set(alike.map((gpu) => gpu.parent_id || gpu.device_id))];
       return `${listed(addresses, 2)} ${addresses.length > 1 ? "are" : "is"} out of service ${why}`;
     }).join("; ");
 
 /** The lines below a row. @param {Pick<Row, "host" | "gpus">} row */
 function notesOf({ host, gpus }) {
-  const faulty = gpus.filter((one) => one.fault), dirty = gpus.filter((one) => one.not_clean);
-  return [...faulty.length ? [offSale(faulty)] : [], ...dirty.length ? [notClean(host, dirty)] : []];
+  const faulty = gpus.filter((gpu) => gpu.fault), dirty = gpus.filter((gpu) => gpu.not_clean);
+  return [...faulty.length ? [faultText(faulty)] : [], ...dirty.length ? [notCleanText(host, dirty)] : []];
 }
 
-/** @param {Element} place @param {Row} row @param {boolean} [isCentred] if it is out of sight */
-function scrollTo(place, { top, bottom }, isCentred = false) {
-  const room = place.clientHeight - (place.firstElementChild?.clientHeight ?? 0);
-  const least = bottom + GAP_PX - room, most = top - GAP_PX;
-  if (place.scrollTop >= least && place.scrollTop <= most) return;
-  place.scrollTop = isCentred ? (least + most) / 2 : Math.min(most, Math.max(least, place.scrollTop));
+/** @param {Element} element @param {Row} row @param {boolean} [isCentred] if it is out of sight */
+function scrollTo(element, { top, bottom }, isCentred = false) {
+  const visible_px = element.clientHeight - (element.firstElementChild?.clientHeight ?? 0);
+  const least = bottom + GAP_PX - visible_px, most = top - GAP_PX;
+  if (element.scrollTop >= least && element.scrollTop <= most) return;
+  element.scrollTop = isCentred ? (least + most) / 2 : Math.min(most, Math.max(least, element.scrollTop));
 }
 
 /** @param {any} event */
 function corner({ currentTarget, clientX, clientY }) {
   const { left, width, top } = currentTarget.querySelector(".lines").getBoundingClientRect();
-  const { from, until } = /** @type {Wish} */ (shown).period;
+  const { from, until } = /** @type {CalendarProps} */ (shown).period;
   return { at: from + (until - from) * Math.max(0, Math.min(1, (clientX - left) / width)), y: clientY - top };
 }
 
@@ -332,8 +336,8 @@ function moveDrag(event) {
   if (!drag) return;
   drag.end = corner(event);
   drag.hasMoved ||= Math.abs(event.clientX - drag.x) >= DRAG_MIN_PX;
-  const { from, until, label } = draggedOutline(/** @type {Wish} */ (shown));
-  point(drag.hasMoved && until > from ? `${label}, ${during(from, until)}` : null)();
+  const { from, until, label } = draggedOutline(/** @type {CalendarProps} */ (shown));
+  pointAt(drag.hasMoved && until > from ? `${label}, ${during(from, until)}` : null)();
 }
 
 function endDrag() {
@@ -345,11 +349,11 @@ function endDrag() {
 function cancelDrag() {
   if (!drag) return;
   drag = null;
-  point(null)();
+  pointAt(null)();
 }
 
 /** A drag asks for the model at which it began, and on each node for as many GPUs as are free there at that moment.
- * @param {Wish} wish @returns {Outline & {gpus: number, model: string}} */
+ * @param {CalendarProps} props @returns {Outline & {gpus: number, model: string}} */
 function draggedOutline({ rows, period }) {
   const { begin, end } = /** @type {NonNullable<typeof drag>} */ (drag), { step_ms } = SPANS[period.span];
   const [early, late] = [begin.at, end.at].sort((a, b) => a - b).map((at) => snapped(at, step_ms));
@@ -359,19 +363,21 @@ function draggedOutline({ rows, period }) {
   const { gpus: all, top, height } = rows[first];
   const { model } = all[Math.max(0, Math.min(all.length - 1, Math.floor(all.length * (begin.y - top) / height)))];
   const at = Math.max(begin.at, Date.now());
-  const offers = rows.slice(Math.min(first, last), Math.max(first, last) + 1).map(({ host, gpus, closed, holds }) => {
-    const held = holds.filter(({ from, until }) => from <= at && at < until).flatMap((hold) => hold.device_ids);
-    const alike = gpus.filter((one) => one.model === model), sound = alike.filter((one) => !one.fault);
-    const ids = (sound.length ? sound : alike).map((one) => one.device_id);
-    const free = ids.filter((id) => !closed.has(id) && !held.includes(id));
-    return { node_id: host.node_id, ids: free.length ? free : ids };
-  }).filter(({ ids }) => ids.length);
-  const gpus = Math.min(...offers.map(({ ids }) => ids.length));
+  const candidates = rows.slice(Math.min(first, last), Math.max(first, last) + 1).map(
+    ({ host, gpus, closed, holds }) => {
+      const held = holds.filter(({ from, until }) => from <= at && at < until).flatMap((hold) => hold.device_ids);
+      const alike = gpus.filter((gpu) => gpu.model === model), healthy = alike.filter((gpu) => !gpu.fault);
+      const ids = (healthy.length ? healthy : alike).map((gpu) => gpu.device_id);
+      const free = ids.filter((id) => !closed.has(id) && !held.includes(id));
+      return { node_id: host.node_id, ids: free.length ? free : ids };
+    },
+  ).filter(({ ids }) => ids.length);
+  const gpus = Math.min(...candidates.map(({ ids }) => ids.length));
   return {
     from: Math.max(early, Date.now()),
     until: Math.max(late, early + step_ms),
-    device_ids: Object.fromEntries(offers.map(({ node_id, ids }) => [node_id, ids.slice(0, gpus)])),
-    label: `new: ${offers.length} × ${gpus}`,
+    device_ids: Object.fromEntries(candidates.map(({ node_id, ids }) => [node_id, ids.slice(0, gpus)])),
+    label: `new: ${candidates.length} × ${gpus}`,
     gpus,
     model,
   };
@@ -379,26 +385,26 @@ function draggedOutline({ rows, period }) {
 
 /** Up and down move among the nodes, left and right among a node's bookings. @param {KeyboardEvent} event */
 export function calendarKeys(event) {
-  const place = document.querySelector(".calendar"), focused = document.activeElement;
-  if (!place || !shown || focused?.closest("aside")) return;
+  const element = document.querySelector(".calendar"), focused = document.activeElement;
+  if (!element || !shown || focused?.closest("aside")) return;
   if (event.key === "Escape") cancelDrag();
   const { rows } = shown, here = /** @type {HTMLElement | null | undefined} */ (focused?.closest(".node"));
-  const aside = { ArrowLeft: -1, ArrowRight: 1 }[event.key];
-  if (aside && here) {
+  const sideways = { ArrowLeft: -1, ArrowRight: 1 }[event.key];
+  if (sideways && here) {
     const links = /** @type {HTMLElement[]} */ ([...here.querySelectorAll("a:not([aria-hidden])")]);
-    links[links.findIndex((one) => one === focused) + aside]?.focus();
+    links[links.findIndex((link) => link === focused) + sideways]?.focus();
   }
-  const page = Math.max(1, Math.floor(place.clientHeight / (ROW_PX + GAP_PX)) - 2);
+  const page = Math.max(1, Math.floor(element.clientHeight / (ROW_PX + GAP_PX)) - 2);
   const by = { ArrowDown: 1, ArrowUp: -1, PageDown: page, PageUp: -page, Home: -Infinity, End: Infinity }[event.key];
   if (by === undefined) return;
   event.preventDefault();
   const index = rows.findIndex(({ host }) => host.node_id === here?.dataset.id);
   const row = rows[Math.max(0, Math.min(rows.length - 1, index + by))];
   tabStop = row.host.node_id;
-  scrollTo(place, row);
-  point(null)();
+  scrollTo(element, row);
+  pointAt(null)();
   // After the row is there.
   queueMicrotask(() =>
-    place.querySelector(`.node[data-id="${CSS.escape(tabStop)}"]`)?.querySelector("a")?.focus({ preventScroll: true })
+    element.querySelector(`.node[data-id="${CSS.escape(tabStop)}"]`)?.querySelector("a")?.focus({ preventScroll: true })
   );
 }

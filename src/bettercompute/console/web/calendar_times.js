@@ -1,6 +1,6 @@
 // @ts-check
 /** The arithmetic of the calendar: its period, its axis, and how many GPUs are free when. Times are Unix ms. */
-import { fromWall, offset_ms, wall } from "./zone.js";
+import { fromWallClock, offset_ms, wallClock } from "./zone.js";
 
 /** @typedef {{span: string, from: number, until: number}} Period */
 /** `lanes`: the ids of the GPUs that are shown. `closed`: those that take no booking from now on.
@@ -15,34 +15,34 @@ export const SPANS = {
 };
 
 /** The same time of another day, also across a change of the clocks. @param {number} at @param {number} days */
-export const daysAfter = (at, days) => fromWall(+wall(at) + days * DAY_MS);
+export const daysAfter = (at, days) => fromWallClock(+wallClock(at) + days * DAY_MS);
 
 /** @param {number} at */
-export const midnight = (at) => fromWall(wall(at).setUTCHours(0, 0, 0, 0));
+export const midnight = (at) => fromWallClock(wallClock(at).setUTCHours(0, 0, 0, 0));
 
 /** The period that begins shortly before a moment. @param {string} span @param {number} at */
 export const periodAround = (span, at) =>
-  periodFrom(span, span === "day" ? at - +wall(at) % HOUR_MS - 2 * HOUR_MS : midnight(at));
+  periodFrom(span, span === "day" ? at - +wallClock(at) % HOUR_MS - 2 * HOUR_MS : midnight(at));
 
 /** @param {string} span @param {number} from @returns {Period} */
 export const periodFrom = (span, from) => ({ span, from, until: daysAfter(from, SPANS[span].days) });
 
 /** The nearest step of the local clock. @param {number} at @param {number} step_ms */
 export function snapped(at, step_ms) {
-  return Math.round(+wall(at) / step_ms) * step_ms - offset_ms(at);
+  return Math.round(+wallClock(at) / step_ms) * step_ms - offset_ms(at);
 }
 
 /** Where the axis has a line: at each midnight, or in a day at every second hour. @param {Period} period */
 export function ticksOf({ span, from, until }) {
   const ticks = [];
   for (let at = midnight(from); at < until; at = span === "day" ? at + HOUR_MS : midnight(daysAfter(at, 1))) {
-    if (at >= from && (span !== "day" || wall(at).getUTCHours() % 2 === 0)) ticks.push(at);
+    if (at >= from && (span !== "day" || wallClock(at).getUTCHours() % 2 === 0)) ticks.push(at);
   }
   return ticks;
 }
 
 /** The neighbouring lanes among some GPUs, as [first, count]. @param {string[]} lanes @param {string[]} device_ids */
-export function runsOf(lanes, device_ids) {
+export function laneRunsOf(lanes, device_ids) {
   /** @type {[number, number][]} */ const runs = [];
   lanes.forEach((id, lane) => {
     if (!device_ids.includes(id)) return;
@@ -69,7 +69,8 @@ export function freeSteps({ lanes, closed, holds }, now) {
       holders.set(id, before + by);
       free += Number(before + by === 0) - Number(before === 0);
     }
-    if (changes[index + 1]?.at !== at && steps.at(-1)?.[1] !== free) steps.push([at, free]);
+    const isLastAtMoment = changes[index + 1]?.at !== at;
+    if (isLastAtMoment && steps.at(-1)?.[1] !== free) steps.push([at, free]);
   });
   return steps;
 }
@@ -90,7 +91,7 @@ export function leastFree(stepsOfNodes, { from, until }, count) {
   moments.forEach((at, index) => {
     free += changes.get(at) ?? 0;
     const end = Math.ceil(part(moments[index + 1] ?? until));
-    for (let one = Math.floor(part(at)); one < end; one++) least[one] = Math.min(least[one], free);
+    for (let slot = Math.floor(part(at)); slot < end; slot++) least[slot] = Math.min(least[slot], free);
   });
   return least;
 }

@@ -1,24 +1,24 @@
 // @ts-check
 /** The plans that are on sale, and the prices outside them. */
-import { ask, read } from "./api.js";
-import { readPlans } from "./backups_page.js";
-import { checkbox, choice, field, fields, fold, formDialog } from "./dialog.js";
+import { callApi, read } from "./api.js";
+import { readBackupPlans } from "./backups_page.js";
+import { checkbox, choice, field, fieldRow, fold, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { mainOffer, offer, want } from "./frame.js";
-import { bitRate, bytes, percent, whole } from "./inputs.js";
+import { buttonIfAllowed, mainButtonIfAllowed, setUrlParams } from "./frame.js";
+import { parseBitRate, parseBytes, parseInteger, parsePercent } from "./inputs.js";
 import { sizeFields } from "./instance_fields.js";
 import { readPrices } from "./licences.js";
-import { quiet, readAll, table, tabs } from "./lists.js";
+import { quiet, readAllPages, table, tabs } from "./lists.js";
 import { locationsView, readLocations } from "./locations.js";
 import { money, priceOf, sizeOf, throttleOf, trafficOf, unitPrice } from "./money.js";
 import { readSalesPlans } from "./orders.js";
-import { emptyState, loaded, pageHead, panel } from "./parts.js";
+import { emptyState, pageHead, panel, whenLoaded } from "./parts.js";
 import { shellLine } from "./run_request.js";
 import { capitalized, exactRate, exactSize } from "./words.js";
 
 /** @typedef {Record<string, any>} Values */
 
-const ADMIN = { needs: "admin", whole: true };
+const ADMIN = { needs: "admin", unscoped: true };
 /** @type {Record<string, string>} */
 const PRICES = {
   volume_gib: "Volumes, GiB a month",
@@ -41,7 +41,7 @@ const LISTS = {
   pool_volume_gib: ["Volumes by pool, GiB a month", "--pool-volume-gib"],
 };
 
-const addButton = () => mainOffer("Add a plan…", ADMIN, () => salesPlanDialog(null));
+const addButton = () => mainButtonIfAllowed("Add a plan…", ADMIN, () => salesPlanDialog(null));
 
 export const plansPage = () => [
   pageHead("Plans", { actions: addButton() }),
@@ -52,7 +52,7 @@ const plansView = () =>
   panel(
     "",
     {},
-    loaded(readSalesPlans(), ({ items }) =>
+    whenLoaded(readSalesPlans(), ({ items }) =>
       items.length
         ? planTable(items)
         : emptyState("shop", "No plans yet", "A plan is a size of VM with a price, which customers can order.")),
@@ -75,8 +75,8 @@ const planTable = (plans) =>
       h(
         "div",
         { class: "acts" },
-        offer("Change…", ADMIN, () => salesPlanDialog(plan)),
-        offer("Remove…", ADMIN, () => removeDialog(plan.name)),
+        buttonIfAllowed("Change…", ADMIN, () => salesPlanDialog(plan)),
+        buttonIfAllowed("Remove…", ADMIN, () => removeDialog(plan.name)),
       ),
   });
 
@@ -101,8 +101,8 @@ function siteBoxes(chosen) {
 
 /** @param {Values} values @param {string} currency */
 function backupFields(values, currency) {
-  const names = readPlans().value?.items.map((/** @type {Values} */ one) => one.name) ?? [];
-  return names.length > 0 && fields(
+  const names = readBackupPlans().value?.items.map((/** @type {Values} */ plan) => plan.name) ?? [];
+  return names.length > 0 && fieldRow(
     choice("Optional backups", values, "optional_backup_plan", [{ value: "", text: "Not offered" }, ...names]),
     values.optional_backup_plan &&
       field(`Backups, ${currency} a month`, values, "backups_monthly", { inputmode: "decimal", placeholder: "No fee" }),
@@ -112,17 +112,17 @@ function backupFields(values, currency) {
 /** A plan's GPUs and limits, by their fields. An empty text is 0, which stands for none or no limit.
  * @type {Record<string, {label: string, option: string, read: (text: string) => number | undefined, shown: (value: number) => string}>} */
 const LIMITS = {
-  gpus: { label: "GPUs", option: "--gpus", read: whole, shown: String },
-  bandwidth_bits_per_second: { label: "Bandwidth", option: "--bandwidth", read: bitRate, shown: exactRate },
-  cpu_percent: { label: "CPU limit", option: "--cpu-limit", read: percent, shown: (value) => `${value}%` },
-  disk_iops: { label: "Disk IOPS", option: "--disk-iops", read: whole, shown: String },
+  gpus: { label: "GPUs", option: "--gpus", read: parseInteger, shown: String },
+  bandwidth_bits_per_second: { label: "Bandwidth", option: "--bandwidth", read: parseBitRate, shown: exactRate },
+  cpu_percent: { label: "CPU limit", option: "--cpu-limit", read: parsePercent, shown: (value) => `${value}%` },
+  disk_iops: { label: "Disk IOPS", option: "--disk-iops", read: parseInteger, shown: String },
 };
 
 /** @param {Values} values */
 const limitFields = (values) =>
   fold(
     "GPUs and limits",
-    fields(
+    fieldRow(
       Object.entries(LIMITS).map(([name, { label }]) => field(label, values, name, { placeholder: "None" })),
       field("GPU model", values, "gpu_model", { placeholder: "Any, or e.g. H100" }),
     ),
@@ -157,13 +157,13 @@ function salesPlanDialog(plan) {
     title: values.title.trim(),
     description: values.description.trim(),
     pool: values.pool,
-    vcpus: whole(values.vcpus),
-    memory_bytes: bytes(values.memory_bytes),
-    disk_bytes: bytes(values.disk_bytes),
+    vcpus: parseInteger(values.vcpus),
+    memory_bytes: parseBytes(values.memory_bytes),
+    disk_bytes: parseBytes(values.disk_bytes),
     network: values.network,
     selector: values.selector.trim(),
-    traffic_bytes: bytes(values.traffic, "TB") ?? null,
-    throttle_bits_per_second: bitRate(values.throttle) ?? 0,
+    traffic_bytes: parseBytes(values.traffic, "TB") ?? null,
+    throttle_bits_per_second: parseBitRate(values.throttle) ?? 0,
     hourly: values.hourly.trim() || null,
     monthly: values.monthly.trim() || null,
     sites: Object.keys(sites).filter((site) => sites[site]),
@@ -175,24 +175,24 @@ function salesPlanDialog(plan) {
   formDialog(plan ? `Change the plan ${plan.name}` : "Add a plan", {
     button: plan ? "Save" : "Add",
     content: () => {
-      const networks = read("/v1/networks?limit=500").value?.items.map((/** @type {Values} */ one) => one.name);
-      const pools = readAll("/v1/pools").value?.map((/** @type {Values} */ one) => one.name) ?? [];
+      const networks = read("/v1/networks?limit=500").value?.items.map((/** @type {Values} */ network) => network.name);
+      const pools = readAllPages("/v1/pools").value?.map((/** @type {Values} */ pool) => pool.name) ?? [];
       const currency = readPrices().value?.currency ?? "";
       return [
         !plan && field("Name", values, "name", { placeholder: "e.g. small" }),
-        fields(
+        fieldRow(
           field("Title", values, "title", { placeholder: "Customers see it, e.g. Starter" }),
           field("Description", values, "description", { placeholder: "e.g. For small websites" }),
         ),
         sizeFields(values),
         pools.length > 0 &&
         choice("Storage pool", values, "pool", [{ value: "", text: "None: local disks" }, ...pools]),
-        fields(
+        fieldRow(
           field(`${currency} an hour`, values, "hourly", { inputmode: "decimal", placeholder: "e.g. 0.008" }),
           field(`${currency} a month`, values, "monthly", { inputmode: "decimal", placeholder: "e.g. 5" }),
           field("Included traffic", values, "traffic", { placeholder: "Unlimited, or e.g. 2TB" }),
         ),
-        fields(
+        fieldRow(
           field("Speed beyond that traffic", values, "throttle", { placeholder: "Billed, or e.g. 10Mbit" }),
           choice("Network", values, "network", networks ?? [values.network]),
           field("Only on hosts with", values, "selector", { placeholder: "e.g. site=fra" }),
@@ -225,6 +225,7 @@ function salesPlanDialog(plan) {
         ...["title", "description", "gpu_model"].flatMap((name) =>
           given[name] || plan?.[name] ? [`--${name.replace("_", "-")}`, given[name]] : []
         ),
+        // Only changed limits are named. A count is removed with 0, and a rate or a share with `none`.
         ...Object.entries(LIMITS).flatMap(([name, { option, shown }]) =>
           given[name] === (plan?.[name] ?? 0)
             ? []
@@ -237,9 +238,9 @@ function salesPlanDialog(plan) {
       ]);
     },
     async submit(key) {
-      if (plan) return ask(`/v1/plans/${plan.name}`, { method: "PATCH", body: body() });
-      await ask("/v1/plans", { method: "POST", body: { ...body(), name: values.name.trim() }, key });
-      want({ tab: "plans" });
+      if (plan) return callApi(`/v1/plans/${plan.name}`, { method: "PATCH", body: body() });
+      await callApi("/v1/plans", { method: "POST", body: { ...body(), name: values.name.trim() }, key });
+      setUrlParams({ tab: "plans" });
     },
   });
 }
@@ -250,7 +251,7 @@ const removeDialog = (name) =>
     button: "Remove",
     content: () => h("p", null, "Customers can no longer order it. Existing VMs keep it, at its price."),
     command: () => shellLine(["better-compute", "plans", "remove", name]),
-    submit: () => ask(`/v1/plans/${name}`, { method: "DELETE" }),
+    submit: () => callApi(`/v1/plans/${name}`, { method: "DELETE" }),
   });
 
 /** @param {Values} named */
@@ -262,9 +263,9 @@ function pricesView() {
     "Prices outside the plans",
     {
       lead: "What has no price is free, but still appears in the bill.",
-      actions: prices && offer("Change the prices…", ADMIN, () => pricesDialog(prices)),
+      actions: prices && buttonIfAllowed("Change the prices…", ADMIN, () => pricesDialog(prices)),
     },
-    loaded(reading, priceTable),
+    whenLoaded(reading, priceTable),
   );
 }
 
@@ -292,7 +293,7 @@ function pricesDialog(prices) {
     ...Object.fromEntries(Object.keys(LISTS).map((list) => [list, pairs(prices[list]).join("\n")])),
   };
   /** The lines of a list, with null for the prices that were taken out. @param {string} list */
-  const typed = (list) =>
+  const parseList = (list) =>
     Object.fromEntries([
       ...Object.keys(prices[list]).map((name) => [name, null]),
       ...String(values[list]).split("\n").filter((line) => line.trim()).map((line) => {
@@ -304,18 +305,18 @@ function pricesDialog(prices) {
   const body = () => ({
     ...Object.fromEntries(Object.keys(PRICES).map((name) => [name, values[name]?.trim() || null])),
     currency: values.currency.trim(),
-    ...Object.fromEntries(Object.keys(LISTS).map((list) => [list, typed(list)])),
+    ...Object.fromEntries(Object.keys(LISTS).map((list) => [list, parseList(list)])),
   });
   formDialog("Change the prices", {
     button: "Save",
     content: () => [
-      fields(
+      fieldRow(
         field("Currency", values, "currency"),
         ...Object.entries(PRICES).map(([name, label]) =>
           field(label, values, name, { inputmode: "decimal", placeholder: "Free" })
         ),
       ),
-      fields(
+      fieldRow(
         field(LISTS.gpus[0], values, "gpus", { rows: 3, placeholder: "H100=2.50" }),
         field(LISTS.machines[0], values, "machines", { rows: 3, placeholder: "epyc-64=199" }),
         field(LISTS.licences[0], values, "licences", { rows: 3, placeholder: "windows=20" }),
@@ -333,6 +334,6 @@ function pricesDialog(prices) {
         ...Object.entries(LISTS).flatMap(([name, [, option]]) => pairs(given[name]).flatMap((pair) => [option, pair])),
       ]);
     },
-    submit: () => ask("/v1/prices", { method: "PATCH", body: body() }),
+    submit: () => callApi("/v1/prices", { method: "PATCH", body: body() }),
   });
 }

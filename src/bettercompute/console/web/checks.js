@@ -25,12 +25,12 @@ export const outcomeBadge = (outcome) =>
 export const failedBadge = () => badge("bad", "Check failed");
 
 /** @param {Finding} finding */
-const named = ({ name, subject, runtime }) => subject || runtime ? `${name}, ${subject || runtime}` : name;
+const findingName = ({ name, subject, runtime }) => subject || runtime ? `${name}, ${subject || runtime}` : name;
 
 /** @param {Finding[]} findings */
 export const findingsTable = (findings) =>
-  table(findings.map((one, index) => ({ ...one, index })), "index", {
-    Test: named,
+  table(findings.map((finding, index) => ({ ...finding, index })), "index", {
+    Test: findingName,
     Result: ({ outcome }) => outcomeBadge(outcome),
     Details: ({ message }) => h("span", { class: "anywhere" }, withCode(message ?? "")),
   });
@@ -38,4 +38,4 @@ export const findingsTable = (findings) =>
 /** A line for each failure, whose message has the fix. @param {Finding[]} findings */
 export const failureLines = (findings) =>
   findings.filter(({ outcome }) => outcome === "failed")
-    .map((one) => h("p", null, `${capitalized(named(one))}: `, withCode(one.message ?? "")));
+    .map((finding) => h("p", null, `${capitalized(findingName(finding))}: `, withCode(finding.message ?? "")));

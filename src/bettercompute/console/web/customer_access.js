@@ -3,9 +3,9 @@
 import { h } from "./dom.js";
 import { deleteFirewallDialog, firewallRulesDialog, newFirewallDialog } from "./firewall_dialogs.js";
 import { openPorts } from "./firewall_rules.js";
-import { offer } from "./frame.js";
+import { buttonIfAllowed } from "./frame.js";
 import { OPERATOR } from "./instance_dialog.js";
-import { pages, query, quiet, table, time, withCode } from "./lists.js";
+import { pagedList, quiet, table, time, withCode, withQuery } from "./lists.js";
 import { badge, panel } from "./parts.js";
 import { addGroupDialog, groupTable, PURPOSE } from "./spread_groups.js";
 
@@ -13,8 +13,8 @@ import { addGroupDialog, groupTable, PURPOSE } from "./spread_groups.js";
 export const spreadView = (owner) =>
   panel(
     "Spread groups",
-    { lead: PURPOSE, actions: offer("Add a spread group…", OPERATOR, () => addGroupDialog(owner)) },
-    pages(query("/v1/spread-groups", { owner, limit: "100" }), "No spread groups.", (groups) =>
+    { lead: PURPOSE, actions: buttonIfAllowed("Add a spread group…", OPERATOR, () => addGroupDialog(owner)) },
+    pagedList(withQuery("/v1/spread-groups", { owner, limit: "100" }), "No spread groups.", (groups) =>
       groupTable(groups, OPERATOR)),
   );
 
@@ -23,7 +23,7 @@ export const keysView = (owner) =>
   panel(
     "SSH keys",
     { lead: "The customer saves these in the portal, and chooses among them for a new VM." },
-    pages(query("/v1/ssh-keys", { owner, limit: "100" }), "No SSH keys.", (keys) =>
+    pagedList(withQuery("/v1/ssh-keys", { owner, limit: "100" }), "No SSH keys.", (keys) =>
       table(keys, "key_id", {
         Name: ({ name }) => h("span", { class: "anywhere" }, name),
         Type: ({ type }) => type,
@@ -38,9 +38,9 @@ export const firewallsView = (owner) =>
     "Firewalls",
     {
       lead: "Sets of rules that several VMs can share. A VM's own rules are on its page.",
-      actions: offer("Add a firewall…", OPERATOR, () => newFirewallDialog({ owner })),
+      actions: buttonIfAllowed("Add a firewall…", OPERATOR, () => newFirewallDialog({ owner })),
     },
-    pages(query("/v1/firewalls", { owner, limit: "100" }), "No firewalls.", firewallTable),
+    pagedList(withQuery("/v1/firewalls", { owner, limit: "100" }), "No firewalls.", firewallTable),
   );
 
 /** @param {Record<string, any>[]} firewalls */
@@ -54,11 +54,11 @@ const firewallTable = (firewalls) =>
     ],
     Inbound: ({ inbound }) => openPorts(inbound),
     Instances: ({ member_count }) => String(member_count),
-    "": (one) =>
+    "": (firewall) =>
       h(
         "div",
         { class: "acts" },
-        !one.outdated && offer("Rules…", OPERATOR, () => firewallRulesDialog(one)),
-        !one.member_count && offer("Delete…", OPERATOR, () => deleteFirewallDialog(one)),
+        !firewall.outdated && buttonIfAllowed("Rules…", OPERATOR, () => firewallRulesDialog(firewall)),
+        !firewall.member_count && buttonIfAllowed("Delete…", OPERATOR, () => deleteFirewallDialog(firewall)),
       ),
   });

@@ -4,13 +4,13 @@ import { read } from "./api.js";
 import { readCosts } from "./customer_costs.js";
 import { ADMIN, BOOKING_LIMITS, limitText, QUOTAS, spendingDialog, termsDialog, titleOf } from "./customer_dialogs.js";
 import { h } from "./dom.js";
-import { offer } from "./frame.js";
+import { buttonIfAllowed } from "./frame.js";
 import { OPERATOR } from "./instance_dialog.js";
 import { statusBadge } from "./instance_status.js";
-import { facts, nodeLink, query, quiet, readAll, table, time, withCode } from "./lists.js";
+import { facts, nodeLink, quiet, readAllPages, table, time, withCode, withQuery } from "./lists.js";
 import { money, sizeOf } from "./money.js";
 import { orderDialog } from "./orders.js";
-import { columns, emptyState, loaded, notice, panel, usage } from "./parts.js";
+import { columns, emptyState, notice, panel, usageBar, whenLoaded } from "./parts.js";
 import { poolNames, volumesPanel } from "./volumes.js";
 import { capitalized, number, size } from "./words.js";
 
@@ -27,7 +27,7 @@ const problemOf = (text) => text && withCode(`${capitalized(text.replace(/: [^:]
 
 /** What the customer has paid for and not got yet. @param {string} owner */
 export const pendingChanges = (owner) =>
-  readAll("/v1/order-changes").value?.filter((change) => change.owner === owner).map((change) => {
+  readAllPages("/v1/order-changes").value?.filter((change) => change.owner === owner).map((change) => {
     const isBlocked = change.state === "blocked";
     return notice(
       isBlocked ? "bad" : "busy",
@@ -50,35 +50,39 @@ export const overviewView = (account) => [
 
 /** @param {Values} account */
 function instancesPanel({ name, state }) {
-  const reading = read(query("/v1/instances", { owner: name, limit: String(INSTANCES_MAX) }));
-  const create = state === "active" && offer("Create an instance…", OPERATOR, () => orderDialog(name));
+  const reading = read(withQuery("/v1/instances", { owner: name, limit: String(INSTANCES_MAX) }));
+  const create = state === "active" && buttonIfAllowed("Create an instance…", OPERATOR, () => orderDialog(name));
   const list = h(
     "a",
-    { class: "button", href: query("/console/instances", { find: `owner=${name}` }) },
+    { class: "button", href: withQuery("/console/instances", { find: `owner=${name}` }) },
     "Show in the list",
   );
   /** @param {{items: Values[], next: string | null}} page */
   const view = ({ items, next }) =>
     items.length === 0 ? emptyState("server", "No instances", null, create) : [
       table(items, "instance_id", {
-        Name: (one) => [instanceLink(one), one.reference && quiet(`Order ${one.reference}`)],
+        Name: (vm) => [instanceLink(vm), vm.reference && quiet(`Order ${vm.reference}`)],
         Status: statusBadge,
         "IP address": ({ addresses }) => addresses[0],
-        Plan: (one) => [one.plan, quiet(sizeOf(one))],
+        Plan: (vm) => [vm.plan, quiet(sizeOf(vm))],
         Host: ({ node_id }) => node_id && nodeLink(node_id),
       }),
       next && quiet(`These are the oldest ${INSTANCES_MAX}. The list has all.`),
     ];
-  return panel("Instances", { actions: reading.value?.items.length > 0 && [list, create] }, loaded(reading, view));
+  return panel("Instances", { actions: reading.value?.items.length > 0 && [list, create] }, whenLoaded(reading, view));
 }
 
 /** @param {Values} account */
 function spendingPanel(account) {
   const { name, spending_limit: limit, suspend_at_limit, currency } = account;
-  const actions = offer(limit === null ? "Set a limit…" : "Change the limit…", ADMIN, () => spendingDialog(account));
+  const actions = buttonIfAllowed(
+    limit === null ? "Set a limit…" : "Change the limit…",
+    ADMIN,
+    () => spendingDialog(account),
+  );
   /** @param {{amount: string}} costs */
   const gauge = ({ amount }) =>
-    usage(
+    usageBar(
       "This month",
       Number(limit) ? Math.max(Number(amount), 0) / Number(limit) : 1,
       `${money(amount, currency)} of ${money(limit, currency)}`,
@@ -88,7 +92,7 @@ function spendingPanel(account) {
     "Spending limit",
     { actions },
     limit === null ? quiet("No monthly limit is set. Only the quotas limit what this customer can order.") : [
-      loaded(readCosts(name, ""), gauge),
+      whenLoaded(readCosts(name, ""), gauge),
       quiet(`At the limit, ${suspend_at_limit ? "the account is suspended" : "the customer cannot order more"}.`),
     ],
   );
@@ -111,27 +115,28 @@ const detailsPanel = ({ name, created_at, plans, reference, shop_client, booking
 
 /** @param {string} owner @param {string} text */
 export const bookingsLink = (owner, text) =>
-  h("a", { class: "link", href: query("/console/gpus", { find: `owner=${owner}`, as: "list" }) }, text);
+  h("a", { class: "link", href: withQuery("/console/gpus", { find: `owner=${owner}`, as: "list" }) }, text);
 
-/** @param {Values} account @param {string} name of a quota */
-export function useOf({ held, quotas }, name) {
+/** Such as "3 of 10", or "3" without a limit. @param {Values} account @param {string} name of a quota */
+export function quotaUseText({ held, quotas }, name) {
   const show = (/** @type {number} */ value) => value && name.endsWith("_bytes") ? size(value) : number(value);
   return show(held[name]) + (quotas[name] === null ? "" : ` of ${show(quotas[name])}`);
 }
 
-/** The warnings about a shop's suspension stand above the tabs. @param {string} warning */
+/** Warnings about a shop's suspension are shown above the tabs, and the others with the quotas.
+ * @param {string} warning */
 export const isAboutShop = (warning) => warning.startsWith("its shop ");
 
 /** @param {Values} account */
 export function quotasView(account) {
   const { quotas, held, booking_limits } = account;
-  /** @type {string[]} */ const loopholes = account.warnings.filter((/** @type {string} */ one) => !isAboutShop(one));
+  /** @type {string[]} */ const loopholes = account.warnings.filter((/** @type {string} */ text) => !isAboutShop(text));
   /** @param {string} name */
   const gauge = (name) =>
     quotas[name] === null
-      ? usage(QUOTAS[name], 0, `${useOf(account, name)}, no limit`)
-      : usage(QUOTAS[name], held[name] && held[name] / quotas[name], useOf(account, name));
-  const change = offer("Change the quotas…", ADMIN, () => termsDialog(account));
+      ? usageBar(QUOTAS[name], 0, `${quotaUseText(account, name)}, no limit`)
+      : usageBar(QUOTAS[name], held[name] && held[name] / quotas[name], quotaUseText(account, name));
+  const change = buttonIfAllowed("Change the quotas…", ADMIN, () => termsDialog(account));
   return [
     loopholes.length > 0 && notice(
       "warn",

@@ -1,32 +1,32 @@
 // @ts-check
 /** Suspending, terminating and removing an account, with what each of them waits for. */
-import { ask } from "./api.js";
+import { callApi } from "./api.js";
 import { bookingsLink, instanceLink, isAboutShop } from "./customer_account.js";
-import { ADMIN, pathOf, spendingDialog, titleOf } from "./customer_dialogs.js";
+import { ADMIN, customerPath, spendingDialog, titleOf } from "./customer_dialogs.js";
 import { field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { address, asked, go, offer } from "./frame.js";
-import { whole } from "./inputs.js";
+import { buttonIfAllowed, navigate, urlParam, urlWith } from "./frame.js";
+import { parseInteger } from "./inputs.js";
 import { isGone, OPERATOR } from "./instance_dialog.js";
 import { unprotectDialog } from "./instance_wording.js";
-import { nodeLink, query, quiet, readAll, table, withCode } from "./lists.js";
-import { badge, loaded, notice, panel, setting } from "./parts.js";
+import { nodeLink, quiet, readAllPages, table, withCode, withQuery } from "./lists.js";
+import { badge, notice, panel, settingRow, whenLoaded } from "./parts.js";
 import { shellLine } from "./run_request.js";
 import { capitalized, clock, listed, number } from "./words.js";
 
 /** @typedef {Record<string, any>} Values */
-/** Something of which an account has `count`. `way`: how it goes.
- * @typedef {{kind: string, names: string[], count: number, way: any}} Holding */
+/** Something of which an account has `count`. `action`: the link or the button with which to get rid of it.
+ * @typedef {{kind: string, names: string[], count: number, action: any}} Holding */
 
 const KEEP_BACKUPS_DAYS = 7;
 const POOL_TRASH = "Disks that were in a storage pool are erased a day after their deletion.";
-const AUDITED = { placeholder: "For the audit log. The customer does not see it." };
+const REASON_PROPS = { placeholder: "For the audit log. The customer does not see it." };
 
 /** @param {string} text @param {string} tab */
-const tabLink = (text, tab, kind = "link") => h("a", { class: kind, href: address({ tab, after: "" }) }, text);
+const tabLink = (text, tab, kind = "link") => h("a", { class: kind, href: urlWith({ tab, after: "" }) }, text);
 
 /** @param {string} noun @param {string} owner */
-const readOwned = (noun, owner) => readAll(query(`/v1/${noun}`, { owner }));
+const readOwned = (noun, owner) => readAllPages(withQuery(`/v1/${noun}`, { owner }));
 
 /** Resuming does not end this suspension. @param {Values} account */
 const isHeldByLimit = ({ spending_percent, suspend_at_limit }) => spending_percent >= 100 && suspend_at_limit;
@@ -34,8 +34,8 @@ const isHeldByLimit = ({ spending_percent, suspend_at_limit }) => spending_perce
 /** @param {Values} account */
 export const suspensionButton = (account) =>
   account.state === "suspended"
-    ? offer("Resume…", ADMIN, () => suspensionDialog(account, "resume"))
-    : offer("Suspend…", ADMIN, () => suspensionDialog(account, "suspend"));
+    ? buttonIfAllowed("Resume…", ADMIN, () => suspensionDialog(account, "resume"))
+    : buttonIfAllowed("Suspend…", ADMIN, () => suspensionDialog(account, "suspend"));
 
 /** @param {Values} account */
 const shopWarnings = ({ warnings }) =>
@@ -46,10 +46,10 @@ const shopWarnings = ({ warnings }) =>
 /** What restricts an account, above all its tabs. @param {Values} account */
 export function stateNotices(account) {
   const { state, state_since, why, not_off, terminating, shop_terminated, spending_percent } = account;
-  const closing = asked("tab") !== "close-account" &&
+  const closing = urlParam("tab") !== "close-account" &&
     tabLink(terminating ? "Show the progress" : "Close the account", "close-account", "button");
-  const stoppable = not_off.length > 0 ? readOwned("instances", account.name).value ?? [] : [];
-  const running = stoppable.filter((one) => not_off.includes(one.name));
+  const instances = not_off.length > 0 ? readOwned("instances", account.name).value ?? [] : [];
+  const running = instances.filter((vm) => not_off.includes(vm.name));
   return [
     (state === "suspended" || shop_terminated) && notice(
       terminating ? "busy" : "warn",
@@ -64,7 +64,7 @@ export function stateNotices(account) {
         "p",
         null,
         "These VMs may still run, because their hosts have not confirmed a shutdown: ",
-        running.map((one, index) => [index > 0 && ", ", instanceLink(one)]),
+        running.map((vm, index) => [index > 0 && ", ", instanceLink(vm)]),
       ),
       h("div", { class: "actions" }, state === "suspended" && suspensionButton(account), closing),
     ),
@@ -77,7 +77,7 @@ export function stateNotices(account) {
         isHeldByLimit(account) ? " The account stays suspended" : " The customer cannot order more",
         " until the limit is raised or the month ends.",
       ),
-      offer("Raise the limit…", ADMIN, () => spendingDialog(account)),
+      buttonIfAllowed("Raise the limit…", ADMIN, () => spendingDialog(account)),
     ),
   ];
 }
@@ -91,29 +91,29 @@ function readHoldings(account) {
   const unread = readings.find(({ value }) => !value);
   if (unread) return { value: undefined, failure: unread.failure };
   const [instances, volumes, networks, addresses, usable] = readings.map(({ value }) => value ?? []);
-  const images = usable.filter(({ owner }) => owner === name), backups = images.filter((one) => one.backup_of);
-  /** @param {string} kind @param {Values[]} things @param {any} way @returns {Holding} */
-  const holding = (kind, things, way) => ({ kind, names: things.map(titleOf), count: things.length, way });
+  const images = usable.filter(({ owner }) => owner === name), backups = images.filter((image) => image.backup_of);
+  /** @param {string} kind @param {Values[]} things @param {any} action @returns {Holding} */
+  const holding = (kind, things, action) => ({ kind, names: things.map(titleOf), count: things.length, action });
   const all = [
     holding("Instances", instances, tabLink("Show", "overview")),
     holding("Volumes", volumes, tabLink("Show", "overview")),
     holding("Private networks", networks, tabLink("Show", "networks")),
-    holding("Floating IPs", addresses.map((one) => ({ name: one.address })), tabLink("Show", "networks")),
+    holding("Floating IPs", addresses.map((floating) => ({ name: floating.address })), tabLink("Show", "networks")),
     holding(
       "Images",
-      images.filter((one) => !one.backup_of),
+      images.filter((image) => !image.backup_of),
       h("a", { class: "link", href: "/console/images" }, "Show"),
     ),
-    { kind: "GPU bookings", names: [], count: bookings, way: bookingsLink(name, "Show") },
-    { kind: "Dedicated servers", names: [], count: machines, way: machinesLink(name) },
-    holding("Backups", backups, offer("Delete all backups…", ADMIN, () => backupsDialog(account, backups))),
+    { kind: "GPU bookings", names: [], count: bookings, action: bookingsLink(name, "Show") },
+    { kind: "Dedicated servers", names: [], count: machines, action: machinesLink(name) },
+    holding("Backups", backups, buttonIfAllowed("Delete all backups…", ADMIN, () => backupsDialog(account, backups))),
   ];
   return { value: all.filter(({ count }) => count > 0), failure: null };
 }
 
 /** @param {string} tenant */
 const machinesLink = (tenant) =>
-  h("a", { class: "link", href: query("/console/machines", { find: `tenant=${tenant}` }) }, "Show");
+  h("a", { class: "link", href: withQuery("/console/machines", { find: `tenant=${tenant}` }) }, "Show");
 
 /** @param {Values} account */
 export function closingView(account) {
@@ -127,44 +127,44 @@ export function closingView(account) {
           ? "This customer belongs to a shop. Cancel its services there too, or the shop goes on invoicing them."
           : "Three steps. The first can be undone and may be skipped. The others cannot be undone.",
       },
-      setting(
+      settingRow(
         "1. Suspend",
         "Its VMs stop, and the customer can only look. Nothing is deleted, and billing continues.",
         isSuspended ? badge("good", "Done") : suspensionButton(account),
       ),
-      setting(
+      settingRow(
         "2. Terminate",
         "Deletes its VMs, volumes, networks, IP addresses and images, ends its bookings, and wipes its dedicated servers. " +
           "Their billing ends. Backups are kept for some days, and a storage pool keeps deleted disks for one day. " +
           "The account remains, suspended.",
         terminating && badge("busy", "In progress"),
-        !terminating && isSuspended && isEmptied ? badge("good", "Done") : offer(
+        !terminating && isSuspended && isEmptied ? badge("good", "Done") : buttonIfAllowed(
           terminating ? "Terminate again…" : "Terminate…",
           ADMIN,
           () => terminationDialog(account),
         ),
       ),
-      setting(
+      settingRow(
         "3. Remove",
         "Takes the account off the list, revokes its tokens, and deletes its SSH keys and firewalls. " +
           "It must hold nothing, not even backups.",
         holdings?.length
           ? badge("plain", "Not empty yet")
-          : holdings && offer("Remove…", ADMIN, () => removeDialog(account)),
+          : holdings && buttonIfAllowed("Remove…", ADMIN, () => removeDialog(account)),
       ),
     ),
-    obstacles(account),
+    terminationNotices(account),
     panel(
       "What the account still holds",
       {},
-      loaded(
+      whenLoaded(
         reading,
         (all) =>
           all.length === 0 ? quiet(`Nothing. The account can be removed. ${POOL_TRASH}`) : table(all, "kind", {
             Type: ({ kind }) => kind,
             Number: ({ count }) => number(count),
             Names: ({ names }) => h("span", { class: "anywhere" }, listed(names)),
-            "": ({ way }) => way,
+            "": ({ action }) => action,
           }),
       ),
     ),
@@ -172,25 +172,24 @@ export function closingView(account) {
 }
 
 /** @param {string} owner */
-const protectedOf = (owner) =>
-  (readOwned("instances", owner).value ?? []).filter((one) => one.protected && !isGone(one));
+const protectedOf = (owner) => (readOwned("instances", owner).value ?? []).filter((vm) => vm.protected && !isGone(vm));
 
 /** What a termination is refused for, or waits for. @param {Values} account */
-function obstacles({ name, terminating, termination_message: message }) {
-  const away = (readOwned("instances", name).value ?? []).filter((one) => terminating && one.host_away_since);
+function terminationNotices({ name, terminating, termination_message: message }) {
+  const onOfflineHosts = (readOwned("instances", name).value ?? []).filter((vm) => terminating && vm.host_away_since);
   const wipe = /rollout (\S+) wipes/.exec(message)?.[1];
   return [
-    protectedOf(name).map((one) =>
+    protectedOf(name).map((vm) =>
       notice(
         "warn",
-        h("p", null, instanceLink(one), " is protected from deletion, so the account cannot be terminated."),
-        offer("Remove protection…", OPERATOR, () => unprotectDialog(one)),
+        h("p", null, instanceLink(vm), " is protected from deletion, so the account cannot be terminated."),
+        buttonIfAllowed("Remove protection…", OPERATOR, () => unprotectDialog(vm)),
       )
     ),
     terminating && notice(
-      away.length ? "warn" : "busy",
+      onOfflineHosts.length ? "warn" : "busy",
       h("p", null, h("b", null, "The termination continues by itself. "), withCode(capitalized(message))),
-      [...new Set(away.map(({ node_id }) => node_id))].map((id) =>
+      [...new Set(onOfflineHosts.map(({ node_id }) => node_id))].map((id) =>
         h("p", null, "It waits for ", nodeLink(id), ", which is offline. Bring the host back, or declare it lost.")
       ),
       wipe && h("a", { class: "button", href: `/console/runs/${wipe}` }, "Show the wipe"),
@@ -206,7 +205,7 @@ function suspensionDialog(account, verb) {
       ? notice(
         "warn",
         "Its spending limit keeps the account suspended.",
-        offer("Raise the limit…", ADMIN, () => spendingDialog(account)),
+        buttonIfAllowed("Raise the limit…", ADMIN, () => spendingDialog(account)),
       )
       : h("p", null, "The VMs that the suspension has stopped start again."),
     terminating && h("p", null, "The termination stops. What it has deleted does not come back."),
@@ -220,10 +219,10 @@ function suspensionDialog(account, verb) {
         null,
         "Its VMs stop, and its access becomes read-only. Its GPU bookings, dedicated servers and billing continue.",
       ),
-      field("Reason", values, "why", AUDITED),
+      field("Reason", values, "why", REASON_PROPS),
     ],
     command: () => shellLine(["better-compute", "customers", verb, name, ...values.why ? ["--why", values.why] : []]),
-    submit: (key) => ask(`${pathOf(name)}/${verb}`, { method: "POST", body: values, key }),
+    submit: (key) => callApi(`${customerPath(name)}/${verb}`, { method: "POST", body: values, key }),
   });
 }
 
@@ -233,7 +232,7 @@ const confirmation = (name, values) => field(`Type ${name} to confirm`, values, 
 /** @param {Values} account */
 function terminationDialog(account) {
   const { name } = account, values = { typed: "", why: "", days: String(KEEP_BACKUPS_DAYS) };
-  const body = () => ({ why: values.why, keep_backups_days: whole(values.days) ?? KEEP_BACKUPS_DAYS });
+  const body = () => ({ why: values.why, keep_backups_days: parseInteger(values.days) ?? KEEP_BACKUPS_DAYS });
   formDialog(`Terminate ${titleOf(account)}`, {
     button: "Terminate",
     destroys: () => true,
@@ -247,11 +246,11 @@ function terminationDialog(account) {
       protectedOf(name).length > 0 && notice(
         "warn",
         `First remove the protection of ${listed(protectedOf(name).map(titleOf))}.`,
-        offer("Remove protection…", OPERATOR, () => unprotectDialog(protectedOf(name)[0])),
+        buttonIfAllowed("Remove protection…", OPERATOR, () => unprotectDialog(protectedOf(name)[0])),
       ),
       field("Days to keep its backups", values, "days", { inputmode: "numeric" }),
       quiet("Backups that staff have made by hand stay until you delete them on this page."),
-      field("Reason", values, "why", AUDITED),
+      field("Reason", values, "why", REASON_PROPS),
       confirmation(name, values),
     ],
     isReady: () => values.typed.trim() === name,
@@ -260,24 +259,26 @@ function terminationDialog(account) {
         ...["better-compute", "customers", "terminate", name, ...values.why ? ["--why", values.why] : []],
         ...["--keep-backups-days", String(body().keep_backups_days)],
       ]),
-    submit: (key) => ask(`${pathOf(name)}/terminate`, { method: "POST", body: body(), key }),
+    submit: (key) => callApi(`${customerPath(name)}/terminate`, { method: "POST", body: body(), key }),
   });
 }
 
 /** @param {Values} account @param {Values[]} backups */
 function backupsDialog(account, backups) {
-  const values = { typed: "" }, left = backups.toSorted((a, b) => a.created_at.localeCompare(b.created_at));
+  const values = { typed: "" }, remaining = backups.toSorted((a, b) => a.created_at.localeCompare(b.created_at));
   formDialog(`Delete all backups of ${titleOf(account)}`, {
     button: "Delete backups",
     destroys: () => true,
     content: () => [
-      h("p", null, h("b", null, "Nothing can be restored from them afterwards: "), listed(left.map(titleOf), 10)),
+      h("p", null, h("b", null, "Nothing can be restored from them afterwards: "), listed(remaining.map(titleOf), 10)),
       confirmation(account.name, values),
     ],
     isReady: () => values.typed.trim() === account.name,
     async submit() {
       // The newest first, because an incremental backup needs the earlier ones. A second try goes on with the rest.
-      for (; left.length > 0; left.pop()) await ask(`/v1/images/${left.at(-1)?.name}`, { method: "DELETE" });
+      for (; remaining.length > 0; remaining.pop()) {
+        await callApi(`/v1/images/${remaining.at(-1)?.name}`, { method: "DELETE" });
+      }
     },
   });
 }
@@ -293,5 +294,5 @@ const removeDialog = (account) =>
       quiet("To keep a shop's client out, leave the account suspended instead."),
     ],
     command: () => shellLine(["better-compute", "customers", "remove", account.name]),
-    submit: () => ask(pathOf(account.name), { method: "DELETE" }).then(() => go("/console/customers")),
+    submit: () => callApi(customerPath(account.name), { method: "DELETE" }).then(() => navigate("/console/customers")),
   });

@@ -3,10 +3,10 @@
 import { read } from "./api.js";
 import { ADMIN, creditDialog, titleOf } from "./customer_dialogs.js";
 import { h } from "./dom.js";
-import { address, asked, offer } from "./frame.js";
-import { facts, nodeLink, pages, query, quiet, readAll, table, time } from "./lists.js";
+import { buttonIfAllowed, urlParam, urlWith } from "./frame.js";
+import { facts, nodeLink, pagedList, quiet, readAllPages, table, time, withQuery } from "./lists.js";
 import { money, quantityOf, sizeOf, sum, unitPrice } from "./money.js";
-import { badge, emptyState, loaded, panel, usage } from "./parts.js";
+import { badge, emptyState, panel, usageBar, whenLoaded } from "./parts.js";
 import { gigabytes, monthAfter, monthName, number } from "./words.js";
 
 /** @typedef {Record<string, any>} Values */
@@ -14,6 +14,7 @@ import { gigabytes, monthAfter, monthName, number } from "./words.js";
 // The API adds up a month for each answer.
 const EVERY_MS = 10_000, TITLES_EVERY_MS = 60_000;
 const RESOURCES_MAX = 500;
+/** The generated name of an extra IP address that was ordered with a VM. */
 const EXTRA_ADDRESS = /^order-[0-9a-f]{12}$/;
 /** What a line is for, by its kind. @type {Record<string, string>} */
 const KINDS = {
@@ -55,7 +56,7 @@ const CAUSES = {
   "host-offline": "Host offline",
 };
 /** Why an outage may be no reason for a credit. @type {Record<string, string>} */
-const DOUBTS = {
+const CAVEATS = {
   frozen: "The guest may have kept working.",
   crashed: "The customer may have caused it.",
   "snapshot-removal": "The customer may have caused it.",
@@ -63,10 +64,10 @@ const DOUBTS = {
 };
 
 /** @param {string} owner @param {string} month empty for this one */
-export const readCosts = (owner, month) => read(query("/v1/ledger/costs", { owner, month }), EVERY_MS);
+export const readCosts = (owner, month) => read(withQuery("/v1/ledger/costs", { owner, month }), EVERY_MS);
 
 const thisMonth = () => new Date().toISOString().slice(0, 7);
-const shownMonth = () => /^2\d{3}-(0[1-9]|1[0-2])$/.test(asked("month")) ? asked("month") : thisMonth();
+const shownMonth = () => /^2\d{3}-(0[1-9]|1[0-2])$/.test(urlParam("month")) ? urlParam("month") : thisMonth();
 
 /** @param {string} owner */
 const readShownCosts = (owner) => readCosts(owner, shownMonth() === thisMonth() ? "" : shownMonth());
@@ -75,7 +76,7 @@ const readShownCosts = (owner) => readCosts(owner, shownMonth() === thisMonth() 
 function monthLinks(tab) {
   /** @param {string} name @param {number} by */
   const step = (name, by) =>
-    h("a", { class: "button", href: address({ tab, month: monthAfter(shownMonth(), by), after: "" }) }, name);
+    h("a", { class: "button", href: urlWith({ tab, month: monthAfter(shownMonth(), by), after: "" }) }, name);
   return [step("Previous month", -1), shownMonth() < thisMonth() && step("Next month", 1)];
 }
 
@@ -85,9 +86,9 @@ const totalOf = (lines, currency) => money(sum(lines.map(({ amount }) => amount)
 /** @param {Values} account */
 export function costView(account) {
   const reading = readShownCosts(account.name), costs = reading.value, titles = readTitles(account.name);
-  const actions = [monthLinks("cost"), offer("Credit…", ADMIN, () => creditDialog(account))];
+  const actions = [monthLinks("cost"), buttonIfAllowed("Credit…", ADMIN, () => creditDialog(account))];
   return [
-    panel(monthName(shownMonth()), { actions }, loaded(reading, summary)),
+    panel(monthName(shownMonth()), { actions }, whenLoaded(reading, summary)),
     costs && panel(
       "Charges",
       {},
@@ -113,7 +114,7 @@ function summary({ amount, currency, closed, items, traffic_pool: pool }) {
       "Extras and usage": part((line) => line.service && !line.covered, "The shop invoices these, if it bills usage."),
       "Not invoiced": part((line) => !line.service, "No shop invoices these. Enter them there by hand."),
     }),
-    pool && usage(
+    pool && usageBar(
       "Included traffic",
       pool.sent_bytes && pool.sent_bytes / pool.allowance_bytes,
       `${gigabytes(pool.sent_bytes)} of ${gigabytes(pool.allowance_bytes)}`,
@@ -127,9 +128,9 @@ function summary({ amount, currency, closed, items, traffic_pool: pool }) {
 const readTitles = (owner) =>
   new Map(
     Object.entries(TITLED).flatMap(([noun, id]) =>
-      (readAll(query(`/v1/${noun}`, { owner }), TITLES_EVERY_MS).value ?? []).map((
-        one,
-      ) => /** @type {[string, string]} */ ([one[id], one.title]))
+      (readAllPages(withQuery(`/v1/${noun}`, { owner }), TITLES_EVERY_MS).value ?? []).map((
+        resource,
+      ) => /** @type {[string, string]} */ ([resource[id], resource.title]))
     ),
   );
 
@@ -139,12 +140,12 @@ function resourceOf(lines, title) {
   /** @param {string} text @param {string} href */
   const link = (text, href) => h("a", { class: "link wraps", href }, text);
   if (kind === "credit") return lines[0].amount.startsWith("-") ? "Credit" : "Charge";
-  if (kind === "booking") return link("GPU booking", query("/console/gpus", { booking: id }));
+  if (kind === "booking") return link("GPU booking", withQuery("/console/gpus", { booking: id }));
   if (kind === "machine") return link(name, `/console/machines/${id}`);
   if (!name) return "All instances";
-  if (id.startsWith("vol-")) return link(title || name, address({ tab: "overview" }));
+  if (id.startsWith("vol-")) return link(title || name, urlWith({ tab: "overview" }));
   if (lines.every((line) => ["network", "address", "prefix"].includes(line.kind))) {
-    return link(title || (EXTRA_ADDRESS.test(name) ? "Extra IP address" : name), address({ tab: "networks" }));
+    return link(title || (EXTRA_ADDRESS.test(name) ? "Extra IP address" : name), urlWith({ tab: "networks" }));
   }
   return link(title || name, `/console/instances/${id}`);
 }
@@ -207,7 +208,7 @@ function charges(account, { items, currency }, titles) {
 
 /** What a shop's customer holds outside its services. @param {string} owner @param {Map<string, string>} titles */
 function uninvoicedPanel(owner, titles) {
-  const things = readAll(query("/v1/ledger/uninvoiced", { owner }), EVERY_MS).value
+  const things = readAllPages(withQuery("/v1/ledger/uninvoiced", { owner }), EVERY_MS).value
     ?.filter(({ priced, expires_at }) => priced && !expires_at);
   /** @type {Record<string, string>} */
   const fixes = { instance: "Delete it, or transfer it to a new order.", backup: "Delete them." };
@@ -247,31 +248,36 @@ export function outagesView(account) {
   /** @param {Values[]} outages */
   const view = (outages) =>
     table(outages, "outage_id", {
-      VM: (one) => h("a", { class: "link wraps", href: `/console/instances/${one.instance_id}` }, nameOf(one)),
-      Cause: ({ cause }) => [CAUSES[cause] ?? cause, DOUBTS[cause] && quiet(DOUBTS[cause])],
+      VM: (outage) => h("a", { class: "link wraps", href: `/console/instances/${outage.instance_id}` }, nameOf(outage)),
+      Cause: ({ cause }) => [CAUSES[cause] ?? cause, CAVEATS[cause] && quiet(CAVEATS[cause])],
       Host: ({ node_id }) => node_id && nodeLink(node_id),
       Began: ({ since }) => time(since),
       Ended: ({ until }) => time(until) ?? badge("bad", "Ongoing"),
       Downtime: ({ duration_ms }) => downtime(duration_ms),
-      "": (one) => offer("Credit…", ADMIN, () => credit(one)),
+      "": (outage) => buttonIfAllowed("Credit…", ADMIN, () => credit(outage)),
     }, { numbers: ["Downtime"] });
   return [
     panel(
       `Outages in ${monthName(month)}`,
       { lead: "An outage does not lower the bill. You decide on a credit.", actions: monthLinks("outages") },
-      pages(query("/v1/outages", { owner, month, limit: "100" }), "No outages in this month.", view),
+      pagedList(withQuery("/v1/outages", { owner, month, limit: "100" }), "No outages in this month.", view),
     ),
     creditsPanel(owner, month),
   ];
 }
 
-/** So that nobody credits an outage twice. That of an earlier month is credited in this one.
+/** List the credits, so that nobody credits an outage twice. A credit goes into the month in which it is entered, so
+ * the following month and the present one are read too.
  * @param {string} owner @param {string} month */
 function creditsPanel(owner, month) {
-  const months = new Set([month, monthAfter(month, 1), thisMonth()].filter((one) => one <= thisMonth()));
-  const credits = [...months].flatMap((one) =>
-    /** @type {Values[]} */ (readCosts(owner, one === thisMonth() ? "" : one).value?.items ?? [])
-      .filter(({ kind }) => kind === "credit").map((line, index) => ({ ...line, month: one, key: `${one} ${index}` }))
+  const months = new Set([month, monthAfter(month, 1), thisMonth()].filter((billed) => billed <= thisMonth()));
+  const credits = [...months].flatMap((billed) =>
+    /** @type {Values[]} */ (readCosts(owner, billed === thisMonth() ? "" : billed).value?.items ?? [])
+      .filter(({ kind }) => kind === "credit").map((line, index) => ({
+        ...line,
+        month: billed,
+        key: `${billed} ${index}`,
+      }))
   );
   return credits.length > 0 && panel(
     "Credits and charges already entered",

@@ -1,11 +1,11 @@
 // @ts-check
 /** The dialogs that change a customer's terms, sign it in to the portal, or credit it. */
-import { ask } from "./api.js";
-import { customerAddress } from "./customer_names.js";
-import { checkbox, field, fields, formDialog, showOnce } from "./dialog.js";
+import { callApi } from "./api.js";
+import { customerUrl } from "./customer_names.js";
+import { checkbox, field, fieldRow, formDialog, showOnce } from "./dialog.js";
 import { h } from "./dom.js";
-import { frame, go } from "./frame.js";
-import { bytes, duration_ms, whole } from "./inputs.js";
+import { frame, navigate } from "./frame.js";
+import { parseBytes, parseDuration_ms, parseInteger } from "./inputs.js";
 import { quiet } from "./lists.js";
 import { readSalesPlans } from "./orders.js";
 import { shellLine } from "./run_request.js";
@@ -13,7 +13,7 @@ import { clock, exactDuration, exactSize } from "./words.js";
 
 /** @typedef {Record<string, any>} Values */
 
-export const ADMIN = { needs: "admin", whole: true };
+export const ADMIN = { needs: "admin", unscoped: true };
 // The API's limit for the name of who signs in.
 const PERSON_MAX = 100;
 const HOUR_MS = 3_600_000, DAY_MS = 24 * HOUR_MS;
@@ -34,12 +34,15 @@ export const QUOTAS = {
 /** @type {Record<string, string>} */
 export const BOOKING_LIMITS = { ahead_ms: "May book GPUs ahead", length_ms: "Longest GPU booking" };
 
-/** A limit of bookings as one types it. @param {number | null} ms */
-export const limitText = (ms) =>
-  ms === null ? "" : ms % DAY_MS ? ms % HOUR_MS ? exactDuration(ms) : `${ms / HOUR_MS}h` : `${ms / DAY_MS}d`;
+/** A limit of bookings as one types it, or "" for no limit. @param {number | null} ms */
+export function limitText(ms) {
+  if (ms === null) return "";
+  if (ms % DAY_MS) return ms % HOUR_MS ? exactDuration(ms) : `${ms / HOUR_MS}h`;
+  return `${ms / DAY_MS}d`;
+}
 
 /** @param {string} name */
-export const pathOf = (name) => `/v1/customers/${encodeURIComponent(name)}`;
+export const customerPath = (name) => `/v1/customers/${encodeURIComponent(name)}`;
 
 /** @param {Values} named an account, or a thing that it holds @returns {string} */
 export const titleOf = ({ title, name }) => title || name;
@@ -64,13 +67,15 @@ export function termsDialog(account) {
   // An empty field sends nothing, so that a default stays a default.
   const typedLimits = () => limitNames.filter((name) => values[name].trim());
   /** @param {string} text */
-  const limitOf = (text) => text === "unlimited" ? null : text === "0" ? 0 : duration_ms(text);
+  const limitOf = (text) => text === "unlimited" ? null : text === "0" ? 0 : parseDuration_ms(text);
   /** @param {string} name */
   const limitNow = (name) => account ? limitText(account.booking_limits[name]) || "unlimited" : "the default";
   const body = () => ({
     title: values.title.trim(),
     plans: Object.keys(chosen).filter((plan) => chosen[plan]),
-    quotas: Object.fromEntries(names.map((name) => [name, (isSize(name) ? bytes : whole)(values[name]) ?? null])),
+    quotas: Object.fromEntries(
+      names.map((name) => [name, (isSize(name) ? parseBytes : parseInteger)(values[name]) ?? null]),
+    ),
     booking_limits: Object.fromEntries(typedLimits().map((name) => [name, limitOf(values[name].trim())])),
   });
   formDialog(account ? `Change ${titleOf(account)}` : "Add a customer", {
@@ -79,8 +84,8 @@ export function termsDialog(account) {
       !account && field("Name", values, "name", { placeholder: "A short id that never changes, e.g. acme" }),
       field("Title", values, "title", { placeholder: "The company or person, e.g. Acme Ltd" }),
       h("h3", null, "Quotas"),
-      fields(...names.map((name) => field(QUOTAS[name], values, name, { placeholder: "No limit" }))),
-      fields(
+      fieldRow(...names.map((name) => field(QUOTAS[name], values, name, { placeholder: "No limit" }))),
+      fieldRow(
         ...limitNames.map((name) =>
           field(BOOKING_LIMITS[name], values, name, { placeholder: `e.g. 7d; empty: ${limitNow(name)}` })
         ),
@@ -106,12 +111,13 @@ export function termsDialog(account) {
       ]);
     },
     async submit(key) {
-      if (account) return ask(pathOf(account.name), { method: "PATCH", body: body() });
-      go(
-        customerAddress(
-          (await ask("/v1/customers", { method: "POST", body: { ...body(), name: values.name.trim() }, key })).name,
-        ),
-      );
+      if (account) return callApi(customerPath(account.name), { method: "PATCH", body: body() });
+      const added = await callApi("/v1/customers", {
+        method: "POST",
+        body: { ...body(), name: values.name.trim() },
+        key,
+      });
+      navigate(customerUrl(added.name));
     },
   });
 }
@@ -134,7 +140,7 @@ export function spendingDialog(account) {
         values.suspend_at_limit ? "--suspend-at-limit" : "--no-suspend-at-limit",
       ]),
     submit: () =>
-      ask(pathOf(name), {
+      callApi(customerPath(name), {
         method: "PATCH",
         body: { spending_limit: limit(), suspend_at_limit: values.suspend_at_limit },
       }),
@@ -154,7 +160,7 @@ export function portalDialog(account) {
     ],
     async submit(key) {
       const body = { role: values.may_change ? "operator" : "viewer", self_service: true, person };
-      const { path } = await ask(`${pathOf(name)}/links`, { method: "POST", body, key });
+      const { path } = await callApi(`${customerPath(name)}/links`, { method: "POST", body, key });
       const tab = open(path);
       if (!tab) showOnce(`Sign-in link for ${title}`, location.origin + path, "Your browser has blocked the new tab.");
     },
@@ -172,7 +178,7 @@ export function linkDialog(account) {
     command: () =>
       shellLine(["better-compute", "customers", "link", name, ...values.self_service ? ["--self-service"] : []]),
     async submit(key) {
-      const { path, expires_at } = await ask(`${pathOf(name)}/links`, { method: "POST", body: values, key });
+      const { path, expires_at } = await callApi(`${customerPath(name)}/links`, { method: "POST", body: values, key });
       const address = frame.me?.public_url || location.origin;
       showOnce(`Sign-in link for ${title}`, address + path, `It works once, and expires at ${clock(expires_at)}.`);
     },
@@ -200,6 +206,6 @@ export function creditDialog(account, why = "", about = null) {
         ...["better-compute", "ledger", "credit", name, values.amount, "--why", values.why],
         ...values.charge ? ["--charge"] : [],
       ]),
-    submit: (key) => ask("/v1/ledger/credits", { method: "POST", body: { ...values, owner: name }, key }),
+    submit: (key) => callApi("/v1/ledger/credits", { method: "POST", body: { ...values, owner: name }, key }),
   });
 }

@@ -1,39 +1,47 @@
 // @ts-check
-/** The provider's customers, and one of them. The address names it in its query, because names have case and dots. */
+/** The provider's customers, and one of them. The URL names it in its query, because names have case and dots. */
 import { read } from "./api.js";
 import { firewallsView, keysView, spreadView } from "./customer_access.js";
-import { overviewView, pendingChanges, quotasView, useOf } from "./customer_account.js";
+import { overviewView, pendingChanges, quotasView, quotaUseText } from "./customer_account.js";
 import { closingView, stateNotices, suspensionButton } from "./customer_closing.js";
 import { costView, outagesView, readCosts } from "./customer_costs.js";
-import { ADMIN, creditDialog, linkDialog, pathOf, portalDialog, termsDialog, titleOf } from "./customer_dialogs.js";
-import { customerAddress } from "./customer_names.js";
+import {
+  ADMIN,
+  creditDialog,
+  customerPath,
+  linkDialog,
+  portalDialog,
+  termsDialog,
+  titleOf,
+} from "./customer_dialogs.js";
+import { customerUrl } from "./customer_names.js";
 import { h } from "./dom.js";
-import { address, asked, go, mainOffer, offer } from "./frame.js";
-import { findBox, pages, query, quiet, stateBadge, table, tabs } from "./lists.js";
+import { buttonIfAllowed, mainButtonIfAllowed, navigate, urlParam, urlWith } from "./frame.js";
+import { pagedList, quiet, searchBox, stateBadge, table, tabs, withQuery } from "./lists.js";
 import { money } from "./money.js";
 import { ownerNetworks } from "./owner_networks.js";
-import { badge, emptyState, loaded, moreMenu, pageHead, panel } from "./parts.js";
+import { badge, emptyState, moreMenu, pageHead, panel, whenLoaded } from "./parts.js";
 import { serversView } from "./servers.js";
 
 /** @typedef {Record<string, any>} Values */
 
 const BACK = { name: "Customers", href: "/console/customers" };
 // Today's cost is calculated for one customer at a time, on its page.
-const COST = "Month until yesterday";
+const COST_HEADING = "Month until yesterday";
 
 export function customersPage() {
-  if (asked("name")) return customerPage(asked("name"));
-  const search = asked("find").trim(), add = mainOffer("Add a customer…", ADMIN, () => termsDialog(null));
-  const path = query("/v1/customers?limit=100", { search });
-  const isEmpty = !search && !asked("after") && read(path).value?.items.length === 0;
+  if (urlParam("name")) return customerPage(urlParam("name"));
+  const search = urlParam("find").trim(), add = mainButtonIfAllowed("Add a customer…", ADMIN, () => termsDialog(null));
+  const path = withQuery("/v1/customers?limit=100", { search });
+  const isEmpty = !search && !urlParam("after") && read(path).value?.items.length === 0;
   return [
-    pageHead("Customers", { actions: !isEmpty && [findBox("Company or account name"), add] }),
+    pageHead("Customers", { actions: !isEmpty && [searchBox("Company or account name"), add] }),
     panel(
       "",
       {},
       isEmpty
         ? emptyState("account", "No customers yet", "A customer has quotas, a bill and access to the portal.", add)
-        : pages(path, "No customer matches.", customerTable),
+        : pagedList(path, "No customer matches.", customerTable),
     ),
   ];
 }
@@ -41,18 +49,18 @@ export function customersPage() {
 /** @param {Values[]} accounts */
 const customerTable = (accounts) =>
   table(accounts, "name", {
-    Customer: (one) => [
-      h("a", { class: "link wraps", href: customerAddress(one.name) }, titleOf(one)),
-      one.title && quiet(one.name),
+    Customer: (account) => [
+      h("a", { class: "link wraps", href: customerUrl(account.name) }, titleOf(account)),
+      account.title && quiet(account.name),
     ],
     Status: statusOf,
-    Instances: (one) => useOf(one, "instances"),
-    Memory: (one) => useOf(one, "memory_bytes"),
-    GPUs: (one) => useOf(one, "gpus"),
+    Instances: (account) => quotaUseText(account, "instances"),
+    Memory: (account) => quotaUseText(account, "memory_bytes"),
+    GPUs: (account) => quotaUseText(account, "gpus"),
     Servers: ({ machines }) => String(machines),
-    [COST]: ({ booked_amount, currency }) => money(booked_amount, currency),
-    "": (one) => offer("Open the portal…", ADMIN, () => portalDialog(one)),
-  }, { numbers: ["Instances", "Memory", "GPUs", "Servers", COST] });
+    [COST_HEADING]: ({ booked_amount, currency }) => money(booked_amount, currency),
+    "": (account) => buttonIfAllowed("Open the portal…", ADMIN, () => portalDialog(account)),
+  }, { numbers: ["Instances", "Memory", "GPUs", "Servers", COST_HEADING] });
 
 /** "Active" only if nothing restricts the account. @param {Values} account */
 function statusOf({ state, terminating, shop_terminated, spending_percent, not_off }) {
@@ -62,6 +70,7 @@ function statusOf({ state, terminating, shop_terminated, spending_percent, not_o
     not_off.length > 0 && badge("warn", "VMs may still run"),
     spending_percent >= 100 && badge("bad", "Limit reached"),
   ].filter(Boolean);
+  // The API reports only the threshold that is reached: 0, 80 or 100.
   const isNearLimit = spending_percent > 0 && spending_percent < 100;
   return h(
     "div",
@@ -73,8 +82,8 @@ function statusOf({ state, terminating, shop_terminated, spending_percent, not_o
 
 /** @param {string} name */
 function customerPage(name) {
-  const reading = read(pathOf(name)), account = reading.value;
-  if (!account) return [pageHead(name, { back: BACK }), loaded(reading, () => null)];
+  const reading = read(customerPath(name)), account = reading.value;
+  if (!account) return [pageHead(name, { back: BACK }), whenLoaded(reading, () => null)];
   const costs = readCosts(name, "").value, isActive = account.state === "active";
   return [
     pageHead(titleOf(account), {
@@ -85,13 +94,13 @@ function customerPage(name) {
         costs && h("span", null, `${money(costs.amount, costs.currency)} this month so far`),
       ],
       actions: [
-        offer("Change…", ADMIN, () => termsDialog(account)),
-        offer("Open the portal…", ADMIN, () => portalDialog(account)),
+        buttonIfAllowed("Change…", ADMIN, () => termsDialog(account)),
+        buttonIfAllowed("Open the portal…", ADMIN, () => portalDialog(account)),
         moreMenu(
-          offer("Create a sign-in link…", ADMIN, () => linkDialog(account)),
-          offer("Credit…", ADMIN, () => creditDialog(account)),
+          buttonIfAllowed("Create a sign-in link…", ADMIN, () => linkDialog(account)),
+          buttonIfAllowed("Credit…", ADMIN, () => creditDialog(account)),
           isActive && suspensionButton(account),
-          offer("Close the account", ADMIN, () => go(address({ tab: "close-account", after: "" }))),
+          buttonIfAllowed("Close the account", ADMIN, () => navigate(urlWith({ tab: "close-account", after: "" }))),
         ),
       ],
     }),
@@ -108,6 +117,6 @@ function customerPage(name) {
       "SSH keys": () => keysView(name),
       ...account.machines > 0 && { Servers: () => serversView(name) },
       "Close account": () => closingView(account),
-    }, asked("month") ? "Cost" : "Overview"),
+    }, urlParam("month") ? "Cost" : "Overview"),
   ];
 }

@@ -3,39 +3,39 @@
 import { read } from "./api.js";
 import { customerLink } from "./customer_names.js";
 import { h } from "./dom.js";
-import { act, address, refusal } from "./frame.js";
+import { guardedButton, isAllowed, urlWith } from "./frame.js";
 import { ADMIN, lostDialog } from "./host_acts.js";
 import { deleteCopiesDialog, recoverDialog, vmLink } from "./host_recovery.js";
 import { isGone, OPERATOR } from "./instance_dialog.js";
-import { nodeLinks, query, readAll, table } from "./lists.js";
+import { nodeLinks, readAllPages, table, withQuery } from "./lists.js";
 import { hasSiteAgent } from "./machines.js";
 import { forgetDialog } from "./node_acts.js";
-import { badge, loaded, notice, panel, setting } from "./parts.js";
+import { badge, notice, panel, settingRow, whenLoaded } from "./parts.js";
 import { clock, counted, number } from "./words.js";
 
 /** @typedef {import("./instances.js").Host} Host */
 /** @typedef {import("./instance_dialog.js").Detail} Detail */
 
 /** @param {string} node_id */
-export const readVms = (node_id) => readAll(query("/v1/instances", { node_id }));
+export const readVms = (node_id) => readAllPages(withQuery("/v1/instances", { node_id }));
 
 /** The customers' VMs, and the copies that recoveries have left behind. @param {Detail[]} all */
-function divided(all) {
-  const present = all.filter((one) => !isGone(one));
-  return { vms: present.filter((one) => !one.left_over), copies: present.filter((one) => one.left_over) };
+function splitOffCopies(all) {
+  const present = all.filter((vm) => !isGone(vm));
+  return { vms: present.filter((vm) => !vm.left_over), copies: present.filter((vm) => vm.left_over) };
 }
 
 /** @param {Host} host */
 export function outageNotice(host) {
   const all = readVms(host.node_id).value;
-  return all && summary(host, divided(all).vms);
+  return all && summary(host, splitOffCopies(all).vms);
 }
 
 /** @param {Host} host */
 export const outagePanels = (host) =>
-  loaded(readVms(host.node_id), (all) => {
-    const { vms, copies } = divided(all);
-    return [vms.length > 0 && affected(vms), steps(host, vms, copies)];
+  whenLoaded(readVms(host.node_id), (all) => {
+    const { vms, copies } = splitOffCopies(all);
+    return [vms.length > 0 && affectedCustomersPanel(vms), recoveryStepsPanel(host, vms, copies)];
   });
 
 /** @param {Host} host @param {Detail[]} vms */
@@ -56,7 +56,7 @@ function summary({ node_id, lost, away_since, bookings }, vms) {
       bookings > 0 &&
         [
           " It has ",
-          h("a", { class: "link", href: address({ tab: "bookings" }) }, counted(bookings, "GPU booking")),
+          h("a", { class: "link", href: urlWith({ tab: "bookings" }) }, counted(bookings, "GPU booking")),
           ".",
         ],
     ),
@@ -70,7 +70,7 @@ function summary({ node_id, lost, away_since, bookings }, vms) {
 }
 
 /** @param {Detail[]} vms */
-const affected = (vms) =>
+const affectedCustomersPanel = (vms) =>
   panel(
     "Affected customers",
     {},
@@ -81,25 +81,25 @@ const affected = (vms) =>
   );
 
 /** @param {Host} host @param {Detail[]} vms @param {Detail[]} copies that recoveries have left behind */
-function steps(host, vms, copies) {
+function recoveryStepsPanel(host, vms, copies) {
   const { node_id, lost } = host, local = vms.filter(({ pool }) => !pool), pooled = vms.length - local.length;
   const done = badge("good", "Done");
   return panel(
     "If the host is dead",
     {},
-    setting(
+    settingRow(
       "1. Check the server",
       "Look at its power, its screen and its network, through its BMC or with the data centre's staff. " +
         "If you cannot revive it, make sure that it is switched off.",
       isMachine(node_id) && h("a", { class: "button", href: `/console/machines/${node_id}` }, "Open the machine"),
     ),
-    setting(
+    settingRow(
       "2. Declare it lost",
       "This takes it out of service, and deletes nothing. VMs in a storage pool then restart on other hosts, " +
         "with all their data.",
-      lost ? done : act("Declare lost…", ADMIN, () => lostDialog(node_id)),
+      lost ? done : guardedButton("Declare lost…", ADMIN, () => lostDialog(node_id)),
     ),
-    setting(
+    settingRow(
       "3. Recover its VMs",
       [
         local.length > 0 &&
@@ -107,13 +107,15 @@ function steps(host, vms, copies) {
           "or empty if it has none. You see first what each one loses. ",
         pooled > 0 && [
           `VMs in a storage pool, which need no recovery: ${number(pooled)}. `,
-          !refusal({ whole: true }) && h("a", { class: "link", href: "/console/storage" }, "Follow their failover"),
+          isAllowed({ unscoped: true }) && h("a", { class: "link", href: "/console/storage" }, "Follow their failover"),
         ],
         !vms.length && "No VM is left to recover.",
       ],
-      local.length > 0 ? act("Recover VMs…", OPERATOR, () => recoverDialog(host, local)) : !vms.length && done,
+      local.length > 0
+        ? guardedButton("Recover VMs…", OPERATOR, () => recoverDialog(host, local))
+        : !vms.length && done,
     ),
-    setting(
+    settingRow(
       "4. Clean up",
       copies.length
         ? [
@@ -122,13 +124,14 @@ function steps(host, vms, copies) {
           ". Keep them if the host may return with newer data.",
         ]
         : "Remove the node from the fleet if it will not return.",
-      lost && copies.length > 0 && act("Delete old copies…", OPERATOR, () => deleteCopiesDialog(node_id, copies)),
-      lost && !vms.length && !copies.length && act("Remove from the fleet…", ADMIN, () => forgetDialog(node_id)),
+      lost && copies.length > 0 &&
+        guardedButton("Delete old copies…", OPERATOR, () => deleteCopiesDialog(node_id, copies)),
+      lost && !vms.length && !copies.length &&
+        guardedButton("Remove from the fleet…", ADMIN, () => forgetDialog(node_id)),
     ),
   );
 }
 
 /** @param {string} node_id */
 const isMachine = (node_id) =>
-  hasSiteAgent() && !refusal({ whole: true }) &&
-  Boolean(read(`/v1/machines/${node_id}`, 60_000).value);
+  hasSiteAgent() && isAllowed({ unscoped: true }) && Boolean(read(`/v1/machines/${node_id}`, 60_000).value);

@@ -1,6 +1,6 @@
 // @ts-check
 /** The one dialog of the page, and the fields of forms. */
-import { reread } from "./api.js";
+import { rereadAll } from "./api.js";
 import { copy, copyable } from "./copy.js";
 import { h } from "./dom.js";
 import { draw } from "./frame.js";
@@ -45,7 +45,7 @@ export const closeButton = () => h("button", { type: "button", onclick: closeDia
 export const showOnce = (title, secret, sentence = "It is shown only now.") =>
   openDialog(title, () => [h("p", null, sentence), copyable(secret), h("div", { class: "buttons" }, closeButton())]);
 
-/** What stands beside a picture, so that the picture stays in sight.
+/** A panel beside the calendar or the picture of the hosts. A dialog would cover those.
  * @param {any} key @param {string} title @param {() => unknown} close @param {...any} content */
 export const sidePanel = (key, title, close, ...content) =>
   h(
@@ -63,8 +63,8 @@ export const sidePanel = (key, title, close, ...content) =>
     content,
   );
 
-/** `submit` gets a key for `ask`. It is one for the form, so a second click, or one after a lost answer, does nothing
- * twice. `command`: the command line that does the same; it throws if a field cannot be read.
+/** `submit` gets the form's one idempotency key, so a second click, or one after a lost answer, does nothing twice.
+ * `command`: the command line that does the same; it throws if a field cannot be read.
  * `destroys`: whether data is lost, which colours the button.
  * @typedef {{button: string | (() => string), content: () => any, submit: (key: string) => Promise<unknown>, isReady?: () => boolean, command?: () => string, destroys?: () => boolean}} Form */
 
@@ -78,7 +78,7 @@ export function formDialog(title, form) {
 /** Return the function that draws a form. @param {Form} form @param {() => unknown} close */
 export function formView({ button, content, submit, isReady = () => true, command, destroys }, close) {
   const key = crypto.getRandomValues(new Uint32Array(4)).join("-");
-  let error = "", isBusy = false, showsCommand = false, isDraft = false;
+  let error = "", isBusy = false, isCommandShown = false, isDraft = false;
   /** @param {Event} event */
   async function onsubmit(event) {
     event.preventDefault();
@@ -92,7 +92,7 @@ export function formView({ button, content, submit, isReady = () => true, comman
       error = /** @type {Error} */ (failure).message;
     }
     isBusy = false;
-    reread();
+    rereadAll();
   }
   /** @param {any} event */
   function oninput({ target }) {
@@ -102,28 +102,28 @@ export function formView({ button, content, submit, isReady = () => true, comman
   }
   /** @param {any} event */
   function copyCommand({ target }) {
-    showsCommand = true;
+    isCommandShown = true;
     draw();
     queueMicrotask(() => target.form.querySelectorAll(".copyable code").forEach(copy));
   }
-  const action = () => typeof button === "string" ? button : button();
+  const buttonText = () => typeof button === "string" ? button : button();
   const mounted = (/** @type {Element} */ element) => element.scrollIntoView({ block: "nearest" });
   return () =>
     h(
       "form",
       { onsubmit, oninput, "data-draft": isDraft },
       content(),
-      showsCommand && command && h("div", { key: "command", mounted }, commandView(command)),
+      isCommandShown && command && h("div", { key: "command", mounted }, commandView(command)),
       error && h("p", { key: "error", role: "alert", mounted }, withCode(error)),
       h(
         "div",
         { key: "buttons", class: "buttons" },
         command && h("button", { type: "button", class: "aside", onclick: copyCommand }, "Copy as command"),
-        h("button", { type: "button", onclick: close }, action().startsWith("Cancel") ? "Close" : "Cancel"),
+        h("button", { type: "button", onclick: close }, buttonText().startsWith("Cancel") ? "Close" : "Cancel"),
         h(
           "button",
           { class: destroys?.() ? "main danger" : "main", disabled: !isReady(), "aria-busy": String(isBusy) },
-          action(),
+          buttonText(),
         ),
       ),
     );
@@ -138,8 +138,9 @@ function commandView(command) {
   }
 }
 
-/** Do something that needs no question. A dialog says so if it fails. @param {() => Promise<unknown>} work */
-export async function attempt(work) {
+/** Run an action without a confirmation, show its error in a dialog, and refresh the page's data.
+ * @param {() => Promise<unknown>} work */
+export async function runAction(work) {
   try {
     await work();
   } catch (failure) {
@@ -148,13 +149,13 @@ export async function attempt(work) {
       h("div", { class: "buttons" }, closeButton()),
     ]);
   }
-  reread();
+  rereadAll();
 }
 
 /** @typedef {Record<string, any>} Values */
 
 /** The properties that tie a control to `values[name]`. @param {Values} values @param {string} name */
-const bound = (values, name, property = "value") => ({
+const bindingProps = (values, name, property = "value") => ({
   [property]: values[name] ?? "",
   oninput: (/** @type {any} */ event) => {
     values[name] = event.target[property];
@@ -162,7 +163,7 @@ const bound = (values, name, property = "value") => ({
   },
 });
 
-/** A box for a text; with `rows`, for several lines.
+/** A text box that edits `values[name]`; with `rows`, it has several lines.
  * @param {string} label @param {Values} values @param {string} name @param {Values} [props] */
 export const field = (label, values, name, props = {}) =>
   h(
@@ -170,7 +171,7 @@ export const field = (label, values, name, props = {}) =>
     null,
     label,
     h(props.rows ? "textarea" : "input", {
-      ...bound(values, name),
+      ...bindingProps(values, name),
       spellcheck: "false",
       autocomplete: "off",
       ...props,
@@ -179,7 +180,7 @@ export const field = (label, values, name, props = {}) =>
 
 /** @param {string} label @param {Values} values @param {string} name */
 export const checkbox = (label, values, name) =>
-  h("label", { class: "check" }, h("input", { type: "checkbox", ...bound(values, name, "checked") }), label);
+  h("label", { class: "check" }, h("input", { type: "checkbox", ...bindingProps(values, name, "checked") }), label);
 
 /** @param {string} label @param {Values} values @param {string} name
  * @param {(string | {value: string, text: string, disabled?: boolean})[]} options */
@@ -190,11 +191,11 @@ export const choice = (label, values, name, options) =>
     label,
     h(
       "select",
-      bound(values, name),
-      options.map((one) =>
-        typeof one === "string"
-          ? h("option", null, one)
-          : h("option", { value: one.value, disabled: one.disabled }, one.text)
+      bindingProps(values, name),
+      options.map((option) =>
+        typeof option === "string"
+          ? h("option", null, option)
+          : h("option", { value: option.value, disabled: option.disabled }, option.text)
       ),
     ),
   );
@@ -204,4 +205,4 @@ export const fold = (title, ...content) =>
   h("details", null, h("summary", null, title), h("div", { class: "part" }, content));
 
 /** Fields side by side. @param {...any} children */
-export const fields = (...children) => h("div", { class: "fields" }, children);
+export const fieldRow = (...children) => h("div", { class: "fields" }, children);

@@ -1,7 +1,7 @@
 // @ts-check
-/** What was typed and not sent is not dropped without a question. A form says so by the attribute `data-draft`. */
+/** Ask before unsent input is discarded. A form that has some carries the attribute `data-draft`. */
 
-/** Each tells whether there is a draft that is out of sight. @type {Set<() => boolean>} */
+/** A view that keeps drafts while it is not shown adds a test for them here. @type {Set<() => boolean>} */
 export const keptDrafts = new Set();
 
 /** Ask before the page is left, and before Esc closes a form. */

@@ -1,19 +1,19 @@
 // @ts-check
 /** What needs a person, for the overview and Health: a line for each object, with the way to the page that fixes it. */
 import { read } from "./api.js";
-import { customerAddress, customerName } from "./customer_names.js";
+import { customerName, customerUrl } from "./customer_names.js";
 import { h } from "./dom.js";
-import { mark, nodeLink, nodeLinks, query, readAll, withCode } from "./lists.js";
-import { are, counted, number } from "./words.js";
+import { nodeLink, nodeLinks, readAllPages, stateDot, withCode, withQuery } from "./lists.js";
+import { counted, countWithVerb, number } from "./words.js";
 
 /** @typedef {{node_id: string, about: string}} Affected */
 /** @typedef {{name: string, level: string, sentence: string, cure: string, nodes: Affected[]}} Check */
-/** `check`: the doctor's check that reports the same.
+/** One line that needs attention. `check`: the check of `/v1/doctor` that reports the same problem.
  * @typedef {{level: string, text: any, detail?: any, href: string, action: string, check?: string}} Trouble */
 
 const OF_A_KIND_MAX = 5, AFFECTED_MAX = 3;
-/** The checks whose objects `troubles` names. */
-export const REPORTED = [
+/** The doctor's checks that `troubles` already reports, object by object. */
+export const CHECKS_IN_TROUBLES = [
   "instances.failed",
   "instances.lost",
   "hosts.connected",
@@ -21,7 +21,7 @@ export const REPORTED = [
   "customers.paid-changes",
 ];
 /** The view that fixes a finding, by its check or the check's area. @type {Record<string, string>} */
-const PLACES = {
+const VIEWS_BY_CHECK = {
   rollouts: "runs",
   machines: "machines",
   bookings: "gpus",
@@ -37,42 +37,46 @@ const PLACES = {
   webhooks: "settings?tab=webhooks",
 };
 /** The checks that name each host with its first instance. */
-const OF_INSTANCES = /^(instances\.(?!mac-addresses)|backups\.overdue)/;
+const INSTANCE_CHECKS = /^(instances\.(?!mac-addresses)|backups\.overdue)/;
 
 /** @param {string} check @returns {{href: string, action: string} | null} */
-export function placeOf(check) {
-  const view = PLACES[check] ?? PLACES[check.split(".")[0]];
+export function fixLinkOf(check) {
+  const view = VIEWS_BY_CHECK[check] ?? VIEWS_BY_CHECK[check.split(".")[0]];
   return view
     ? { href: `/console/${view}`, action: `Go to ${view === "gpus" ? "GPUs" : view.split("=").at(-1)}` }
     : null;
 }
 
 /** @param {string} find */
-const instancesAt = (find) => query("/console/instances", { find });
+const instancesUrl = (find) => withQuery("/console/instances", { find });
 
 /** @param {string} check @param {Affected} affected */
-function addressOf(check, { node_id, about }) {
-  if (!OF_INSTANCES.test(check)) return `/console/${check.startsWith("machines.") ? "machines" : "nodes"}/${node_id}`;
+function affectedUrl(check, { node_id, about }) {
+  if (!INSTANCE_CHECKS.test(check)) {
+    return `/console/${check.startsWith("machines.") ? "machines" : "nodes"}/${node_id}`;
+  }
+  // Filter by the instance's name only if `about` names a single one.
   const name = / and \d+ more$/.test(about) ? "" : about.match(/^[a-z0-9][a-z0-9.-]*/)?.[0];
-  return instancesAt(`host=${node_id}${name ? `,name=${name}` : ""}`);
+  return instancesUrl(`host=${node_id}${name ? `,name=${name}` : ""}`);
 }
 
 /** @param {string} check @param {Affected} affected */
 export function affectedLine(check, affected) {
-  const { node_id, about } = affected, href = addressOf(check, affected);
-  return OF_INSTANCES.test(check)
+  const { node_id, about } = affected, href = affectedUrl(check, affected);
+  return INSTANCE_CHECKS.test(check)
     ? [h("a", { class: "link", href }, about), " on ", nodeLink(node_id)]
     : [h("a", { class: "link", href }, node_id), about && [": ", withCode(about)]];
 }
 
-/** A finding about one object leads to that, and others to their view or to Health. @param {Check} check @returns {Trouble} */
+/** A finding about one object leads to that, and others to their view or to Health.
+ * @param {Check} check @returns {Trouble} */
 export function checkTrouble({ name, level, sentence, nodes }) {
-  const place = nodes.length === 1 ? { href: addressOf(name, nodes[0]), action: "Open" } : placeOf(name);
+  const place = nodes.length === 1 ? { href: affectedUrl(name, nodes[0]), action: "Open" } : fixLinkOf(name);
   return {
     level,
     text: withCode(sentence),
     detail: nodes.length > 0 && [
-      nodes.slice(0, AFFECTED_MAX).map((one, index) => [index > 0 && "; ", affectedLine(name, one)]),
+      nodes.slice(0, AFFECTED_MAX).map((node, index) => [index > 0 && "; ", affectedLine(name, node)]),
       nodes.length > AFFECTED_MAX && `; ${number(nodes.length - AFFECTED_MAX)} more`,
     ],
     ...place ?? { href: "/console/health", action: "Show the fix" },
@@ -82,7 +86,7 @@ export function checkTrouble({ name, level, sentence, nodes }) {
 /** A line for each of the first objects, and one for the rest.
  * @template Item @param {Item[]} items @param {(item: Item) => Trouble} line
  * @param {string} kind @param {string} href of their list @returns {Trouble[]} */
-function firstOf(items, line, kind, href, hasMore = items.length > OF_A_KIND_MAX) {
+function firstLines(items, line, kind, href, hasMore = items.length > OF_A_KIND_MAX) {
   const lines = items.slice(0, OF_A_KIND_MAX).map(line);
   return hasMore && lines.length
     ? [...lines, { ...lines[0], text: `More ${kind}`, detail: null, href, action: "Show all" }]
@@ -113,40 +117,40 @@ function brokenInWords(instance) {
 /** @param {"failed" | "lost"} state @param {number} count @returns {Trouble[]} */
 function brokenInstances(state, count) {
   if (!count) return [];
-  const href = instancesAt(`state=${state}`), about = { level: "failed", check: `instances.${state}` };
+  const href = instancesUrl(`state=${state}`), common = { level: "failed", check: `instances.${state}` };
   /** @type {any[] | undefined} */
   const items = read(`/v1/instances?state=${state}&limit=${OF_A_KIND_MAX}`).value?.items;
-  if (!items) return [{ ...about, text: `${counted(count, "instance")} ${state}`, href, action: "Show all" }];
-  const line = (/** @type {any} */ one) => ({
-    ...about,
-    ...brokenInWords(one),
-    href: `/console/instances/${one.instance_id}`,
+  if (!items) return [{ ...common, text: `${counted(count, "instance")} ${state}`, href, action: "Show all" }];
+  const line = (/** @type {any} */ vm) => ({
+    ...common,
+    ...brokenInWords(vm),
+    href: `/console/instances/${vm.instance_id}`,
     action: "Open the instance",
   });
-  return firstOf(items, line, `${state} instances (${number(count)} in all)`, href, count > OF_A_KIND_MAX);
+  return firstLines(items, line, `${state} instances (${number(count)} in all)`, href, count > OF_A_KIND_MAX);
 }
 
 /** @returns {Trouble[]} */
 function blockedChanges() {
-  const { value, failure } = readAll("/v1/order-changes"), href = instancesAt("state=change-blocked");
-  const about = { level: "warning", check: "customers.paid-changes" };
+  const { value, failure } = readAllPages("/v1/order-changes"), href = instancesUrl("state=change-blocked");
+  const common = { level: "warning", check: "customers.paid-changes" };
   if (failure) {
-    return [{ ...about, text: "Paid changes cannot be read", detail: failure.message, href, action: "Show all" }];
+    return [{ ...common, text: "Paid changes cannot be read", detail: failure.message, href, action: "Show all" }];
   }
-  const line = (/** @type {any} */ one) => ({
-    ...about,
-    text: `A paid change of ${nameOf(one)} is blocked`,
+  const line = (/** @type {any} */ change) => ({
+    ...common,
+    text: `A paid change of ${nameOf(change)} is blocked`,
     // The rest is the fix on the command line.
-    detail: withCode(one.message.split(": ")[0]),
-    href: `/console/instances/${one.instance_id}`,
+    detail: withCode(change.message.split(": ")[0]),
+    href: `/console/instances/${change.instance_id}`,
     action: "Open the instance",
   });
-  return firstOf((value ?? []).filter(({ state }) => state === "blocked"), line, "blocked paid changes", href);
+  return firstLines((value ?? []).filter(({ state }) => state === "blocked"), line, "blocked paid changes", href);
 }
 
 /** The lists of the overview's `troubles`. `text` gets a name, and `kind` is for the line about the rest.
  * @type {Record<string, {level: string, check?: string, view: string, text: (name: string) => string, kind: string}>} */
-const NAMED = {
+const TROUBLE_LISTS = {
   hosts_offline: {
     level: "failed",
     check: "hosts.connected",
@@ -182,10 +186,9 @@ const NAMED = {
 };
 
 /** @param {string} list @param {string[]} names @returns {Trouble[]} */
-function namedObjects(list, names = []) {
-  const { level, check, view, text, kind } = NAMED[list];
-  const hrefOf = (/** @type {string} */ name) =>
-    view === "customers" ? customerAddress(name) : `/console/${view}/${name}`;
+function troublesOfList(list, names = []) {
+  const { level, check, view, text, kind } = TROUBLE_LISTS[list];
+  const hrefOf = (/** @type {string} */ name) => view === "customers" ? customerUrl(name) : `/console/${view}/${name}`;
   const action = `Open the ${{ nodes: "host", machines: "machine" }[view] ?? "customer"}`;
   const lines = names.slice(0, OF_A_KIND_MAX).map((name) => ({
     level,
@@ -207,20 +210,20 @@ export function troubles() {
   if (!counts) return [];
   const { nodes, nodes_away, instances, troubles: named = {} } = counts;
   const lines = [
-    ...Object.keys(NAMED).flatMap((list) => namedObjects(list, named[list])),
+    ...Object.keys(TROUBLE_LISTS).flatMap((list) => troublesOfList(list, named[list])),
     ...brokenInstances("lost", instances.lost),
     ...brokenInstances("failed", instances.failed),
     ...blockedChanges(),
   ];
   if (approvals) {
-    const text = `${are(approvals, "run")} waiting for approval`;
+    const text = `${countWithVerb(approvals, "run")} waiting for approval`;
     lines.push({ level: "warning", text, href: "/console/approvals", action: "Review" });
   }
   if (nodes_away > (named.hosts_offline?.length ?? 0)) {
     lines.push({
       level: "warning",
       text: `${number(nodes_away)} of ${counted(nodes, "node")} ${nodes_away === 1 ? "is" : "are"} offline`,
-      href: query("/console/nodes", { find: "state in (disconnected,unreachable)" }),
+      href: withQuery("/console/nodes", { find: "state in (disconnected,unreachable)" }),
       action: "Show all",
     });
   }
@@ -236,7 +239,7 @@ export const troubleList = (lines) =>
       h(
         "li",
         null,
-        mark(level),
+        stateDot(level),
         h("div", null, h("p", null, text), detail && h("p", { class: "quiet" }, detail)),
         h("a", { class: "button", href }, action),
       )

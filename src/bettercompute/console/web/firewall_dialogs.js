@@ -1,6 +1,6 @@
 // @ts-check
 /** The dialogs that change what may reach an instance. Each first shows what is open now and afterwards. */
-import { ask, read } from "./api.js";
+import { callApi, read } from "./api.js";
 import { checkbox, field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import {
@@ -14,7 +14,7 @@ import {
   rulesOf,
 } from "./firewall_rules.js";
 import { wording } from "./instance_dialog.js";
-import { missing, quiet } from "./lists.js";
+import { loadingOrError, quiet } from "./lists.js";
 import { nameFrom, nameHint, nameOrTitle } from "./names.js";
 import { Preview } from "./preview.js";
 import { listed } from "./words.js";
@@ -36,41 +36,41 @@ const titleOf = ({ title, name }) => title || name;
 const firewallsPath = (owner) => `/v1/firewalls?${new URLSearchParams({ owner })}&limit=100`;
 
 /** @param {Values} instance @returns {string[]} */
-export const firewallIds = ({ firewalls }) => firewalls.map((/** @type {Values} */ one) => one.firewall_id);
+export const firewallIds = ({ firewalls }) => firewalls.map((/** @type {Values} */ firewall) => firewall.firewall_id);
 
 /** @param {Values} instance @param {Values} body @returns {Promise<Change[]>} */
 export async function previewInstance(instance, body) {
   const { instance_id, os } = instance;
-  const change = await ask("/v1/firewall-previews", { method: "POST", body: { instance: instance_id, ...body } });
+  const change = await callApi("/v1/firewall-previews", { method: "POST", body: { instance: instance_id, ...body } });
   return [{ ...change, name: wording.nameOf(instance), os }];
 }
 
 /** @param {Values} instance @param {Values} body @param {string} key */
 export const changeInstance = ({ instance_id }, body, key) =>
-  ask(`/v1/instances/${instance_id}`, { method: "PATCH", body, key });
+  callApi(`/v1/instances/${instance_id}`, { method: "PATCH", body, key });
 
 /** @param {Values} firewall @param {Values} body @returns {Promise<Change[]>} */
 export const previewFirewall = async (firewall, body) =>
-  (await ask(firewallPath(firewall), { method: "PATCH", body: { ...body, dry_run: true } })).changes;
+  (await callApi(firewallPath(firewall), { method: "PATCH", body: { ...body, dry_run: true } })).changes;
 
 /** A form whose button works only once the preview of its very request is shown, and a warning in it is accepted.
  * `body` throws a sentence while the form cannot be read, and is null while there is nothing to send.
  * @param {string} title
  * @param {Options & {button: string, content: () => any, body: () => any, preview: (body: any) => Promise<Change[]>, submit: (body: any, key: string) => Promise<unknown>}} form */
 export function inboundDialog(title, { button, content, body, preview, submit, command }) {
-  const asking = new Preview(body, async (asked) => ({ changes: asked ? await preview(asked) : null }));
+  const effects = new Preview(body, async (request) => ({ changes: request ? await preview(request) : null }));
   /** By the warning's sentence, so that another warning needs another tick. @type {Values} */ const accepted = {};
   formDialog(title, {
     button,
     content() {
-      const view = asking.view(({ changes }) => changes && changesView(changes));
-      const warnings = warningsOf(asking.value?.changes ?? []).map(({ sentence, consent }) =>
+      const view = effects.view(({ changes }) => changes && changesView(changes));
+      const warnings = warningsOf(effects.value?.changes ?? []).map(({ sentence, consent }) =>
         h("div", { class: "caution" }, h("p", { role: "alert" }, sentence), checkbox(consent, accepted, sentence))
       );
       return [content(), h("div", { key: "warnings", class: "part" }, warnings), view];
     },
     isReady() {
-      const changes = asking.current?.changes;
+      const changes = effects.current?.changes;
       return !!changes && warningsOf(changes).every(({ sentence }) => accepted[sentence]);
     },
     command: command && (() => command(body() ?? {})),
@@ -78,11 +78,12 @@ export function inboundDialog(title, { button, content, body, preview, submit, c
   });
 }
 
-/** Where the system is not known, a rule for just that port shows that it is used. @param {Change} change */
+/** Whether the change closes Remote Desktop to a VM that uses it. Unless the VM is known to run Windows, only a rule
+ * for exactly that port counts as use. @param {Change} change */
 function closesRdp({ before, after, os }) {
   const services = (/** @type {Inbound} */ { open, published }) =>
     [...open, ...published ?? []].map((rule) => rule.split("@")[0]);
-  const admits = (/** @type {Inbound} */ inbound) => services(inbound).some((one) => covers(one, PRESETS.RDP));
+  const admits = (/** @type {Inbound} */ inbound) => services(inbound).some((service) => covers(service, PRESETS.RDP));
   return (os === "windows" ? admits(before) : services(before).includes(PRESETS.RDP)) && !admits(after);
 }
 
@@ -90,7 +91,7 @@ function closesRdp({ before, after, os }) {
 function warningsOf(changes) {
   /** @param {(change: Change) => boolean} test */
   const names = (test) => listed(changes.filter(test).map(({ name }) => name));
-  const lockedOut = names((one) => one.closes_ssh), exposed = names((one) => one.opens_everything);
+  const lockedOut = names((change) => change.closes_ssh), exposed = names((change) => change.opens_everything);
   const closing = {
     sentence: `This closes port 22 of ${lockedOut}. Nobody can log in by SSH from the internet afterwards.`,
     consent: "Close SSH anyway",
@@ -125,9 +126,9 @@ function groupView(group) {
     { class: "inbound-change" },
     h("b", null, listed(group.map(({ name }) => name))),
     h("span", null, "Open now"),
-    openPorts(before, { compared: after, changed: "closing" }),
+    openPorts(before, { compared: after, changedClass: "closing" }),
     h("span", null, "Afterwards"),
-    openPorts(after, { compared: before, changed: "opening" }),
+    openPorts(after, { compared: before, changedClass: "opening" }),
     before.everything && !after.everything
       ? h("p", null, "All other ports close.")
       : closing.length > 0 && h("p", null, `No longer open: ${listed(closing.map(ruleInWords))}.`),
@@ -168,7 +169,7 @@ export function ownRulesDialog(instance, { command } = {}) {
     ],
     body: () => ({ allow: allowOf(instance, rulesOf(rows).map(({ rule }) => rule)) }),
     preview: (body) => previewInstance(instance, body),
-    submit: (body, key) => ask(`/v1/instances/${instance.instance_id}/rules`, { method: "POST", body, key }),
+    submit: (body, key) => callApi(`/v1/instances/${instance.instance_id}/rules`, { method: "POST", body, key }),
     command,
   });
 }
@@ -196,10 +197,10 @@ export function chooseFirewallsDialog(instance, { command, without } = {}) {
       content() {
         if (without) return ownRulesChoice();
         const reading = read(firewallsPath(instance.owner));
-        if (!reading.value) return missing(reading);
-        /** @param {Values} one */
-        const option = (one) =>
-          h("div", null, checkbox(titleOf(one), ticked, one.firewall_id), portsInBrief(one.inbound));
+        if (!reading.value) return loadingOrError(reading);
+        /** @param {Values} firewall */
+        const option = (firewall) =>
+          h("div", null, checkbox(titleOf(firewall), ticked, firewall.firewall_id), portsInBrief(firewall.inbound));
         const replacesRules = !attached.length && instance.allow.length > 0;
         return h(
           "div",
@@ -243,25 +244,25 @@ export function sshTunnelDialog(instance, { command } = {}) {
 /** Only the difference is sent, so that a rule which somebody adds meanwhile stays.
  * @param {import("./firewall_rules.js").Rule[]} before @param {import("./firewall_rules.js").Rule[]} after */
 function difference(before, after) {
-  const add_rules = after.filter((one) =>
-    !before.some(({ rule, description }) => rule === one.rule && description === one.description)
+  const add_rules = after.filter((wanted) =>
+    !before.some(({ rule, description }) => rule === wanted.rule && description === wanted.description)
   );
-  const remove_rules = before.map(({ rule }) => rule).filter((rule) => !after.some((one) => one.rule === rule));
+  const remove_rules = before.map(({ rule }) => rule).filter((rule) => !after.some((kept) => kept.rule === rule));
   return add_rules.length + remove_rules.length > 0 ? { add_rules, remove_rules } : null;
 }
 
 /** @param {Values} firewall */
 export function outboundRulesDialog(firewall) {
   const rows = draftOf(firewall.outbound_rules);
-  const rules = () => rulesOf(rows).map((one) => ({ ...one, rule: `out:${one.rule}` })), before = rules();
+  const rules = () => rulesOf(rows).map((typed) => ({ ...typed, rule: `out:${typed.rule}` })), before = rules();
   formDialog(`Outbound rules of ${titleOf(firewall)}`, {
     button: "Save rules",
     content: () => [
       quiet("Only what a rule allows can go out. To look up names, a server needs port 53 over UDP and TCP."),
-      rulesEditor(rows, { descriptions: true, peers: "Destinations" }),
+      rulesEditor(rows, { descriptions: true, peersHeading: "Destinations" }),
     ],
     submit: async (key) =>
-      await ask(firewallPath(firewall), { method: "PATCH", body: difference(before, rules()) ?? {}, key }),
+      await callApi(firewallPath(firewall), { method: "PATCH", body: difference(before, rules()) ?? {}, key }),
   });
 }
 
@@ -276,7 +277,7 @@ export function firewallRulesDialog(firewall) {
     ],
     body: () => difference(before, rulesOf(rows)),
     preview: (body) => previewFirewall(firewall, body),
-    submit: (body, key) => ask(firewallPath(firewall), { method: "PATCH", body, key }),
+    submit: (body, key) => callApi(firewallPath(firewall), { method: "PATCH", body, key }),
   });
 }
 
@@ -296,7 +297,7 @@ export function newFirewallDialog({ owner, onCreated }) {
     ],
     isReady: () => values.name.trim() !== "",
     async submit(key) {
-      const created = await ask("/v1/firewalls", { method: "POST", body: body(), key });
+      const created = await callApi("/v1/firewalls", { method: "POST", body: body(), key });
       onCreated?.(created);
     },
   });
@@ -319,7 +320,7 @@ export function renameFirewallDialog(firewall) {
       field("Description", values, "description"),
     ],
     isReady: () => body().name !== "",
-    submit: (key) => ask(firewallPath(firewall), { method: "PATCH", body: body(), key }),
+    submit: (key) => callApi(firewallPath(firewall), { method: "PATCH", body: body(), key }),
   });
 }
 
@@ -331,7 +332,7 @@ export const deleteFirewallDialog = (firewall, { onDeleted } = {}) =>
     destroys: () => true,
     content: () => h("p", null, "Its rules are lost. It is not in use, so no port opens or closes."),
     async submit(key) {
-      await ask(firewallPath(firewall), { method: "DELETE", key });
+      await callApi(firewallPath(firewall), { method: "DELETE", key });
       onDeleted?.();
     },
   });

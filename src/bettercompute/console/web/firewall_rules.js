@@ -2,7 +2,7 @@
 /** Firewall rules as a table, as an editor and in words. The API writes a rule as `tcp/22@203.0.113.0/24`. */
 import { h } from "./dom.js";
 import { draw } from "./frame.js";
-import { entries } from "./inputs.js";
+import { splitList } from "./inputs.js";
 import { quiet, table } from "./lists.js";
 
 /** What may come in, as the API answers it.
@@ -66,8 +66,8 @@ export function ruleInWords(rule) {
  * @param {(string | Rule)[]} rules @returns {Row[]} */
 function rowsOf(rules) {
   /** @type {Map<string, Row>} */ const rows = new Map();
-  for (const one of rules) {
-    const { rule, description } = typeof one === "string" ? { rule: one, description: "" } : one;
+  for (const entry of rules) {
+    const { rule, description } = typeof entry === "string" ? { rule: entry, description: "" } : entry;
     const { service, protocol, ports, source } = partsOf(rule);
     const key = JSON.stringify([service, description, source === ""]), row = rows.get(key);
     if (row) row.sources += `, ${source}`;
@@ -80,8 +80,8 @@ function rowsOf(rules) {
  * @param {Row[]} rows @returns {Rule[]} */
 export const rulesOf = (rows) =>
   rows.flatMap(({ protocol, ports, sources, description }) => {
-    const services = hasPorts(protocol) ? portsOf(ports).map((one) => protocol + (one && `/${one}`)) : [protocol];
-    const senders = entries(sources.toLowerCase()).map((source) => {
+    const services = hasPorts(protocol) ? portsOf(ports).map((range) => protocol + (range && `/${range}`)) : [protocol];
+    const senders = splitList(sources.toLowerCase()).map((source) => {
       if (/^[\d.]+(\/\d+)?$|^[\da-f.]*:[\da-f:.]+(\/\d+)?$/.test(source)) return `@${source}`;
       if (/^firewall[46]?:[a-z\d-]+$/.test(source)) return `@${source}`;
       const fix = "Write 203.0.113.7, 203.0.113.0/24 or firewall:NAME, or leave it empty.";
@@ -94,7 +94,7 @@ export const rulesOf = (rows) =>
 
 /** An empty box is refused, so that a forgotten number never opens all ports. @param {string} text */
 function portsOf(text) {
-  const typed = entries(text.toLowerCase().replaceAll(/\s*[-–]\s*/g, "-"));
+  const typed = splitList(text.toLowerCase().replaceAll(/\s*[-–]\s*/g, "-"));
   if (!typed.length) throw new Error("Enter a port such as 8080, a range such as 8000-8100, or the word all.");
   return typed.map((ports) => {
     if (ports === "all") return "";
@@ -111,7 +111,7 @@ export const draftOf = (rules) =>
   rowsOf(rules).map((row) => ({ ...row, ports: row.ports || (hasPorts(row.protocol) ? "all" : "") }));
 
 /** @param {(string | Rule)[]} rules */
-export function rulesTable(rules, peers = "Sources") {
+export function rulesTable(rules, peersHeading = "Sources") {
   const rows = rowsOf(rules).map((row) => ({ ...row, key: JSON.stringify(row) }));
   return table(rows, "key", {
     Protocol: ({ protocol }) => nameOf(protocol),
@@ -120,14 +120,14 @@ export function rulesTable(rules, peers = "Sources") {
       if (protocol !== "all" && !hasPorts(protocol)) return "None";
       return [ports || "All", preset && h("span", { class: "quiet" }, ` ${preset}`)];
     },
-    [peers]: ({ sources }) => sources || "Anywhere",
+    [peersHeading]: ({ sources }) => sources || "Anywhere",
     ...rows.some((row) => row.description) && { Description: (/** @type {Row} */ row) => row.description },
   });
 }
 
-/** What is open. With `compared`, a rule that it does not cover gets the class `changed`.
- * @param {Inbound} inbound @param {{compared?: Inbound, changed?: string, most?: number}} [options] */
-export function openPorts({ open, ssh, public: isPublic }, { compared, changed, most = Infinity } = {}) {
+/** What is open. With `compared`, a rule that it does not cover gets the class `changedClass`.
+ * @param {Inbound} inbound @param {{compared?: Inbound, changedClass?: string, max?: number}} [options] */
+export function openPorts({ open, ssh, public: isPublic }, { compared, changedClass, max = Infinity } = {}) {
   // Ping always reaches a public address, and would only hide that no port does.
   const rules = open.filter((rule) => !isPublic || rule !== "icmp");
   const isSshBlocked = ssh === "closed" && rules.some((rule) => covers(partsOf(rule).service, PRESETS.SSH));
@@ -136,19 +136,19 @@ export function openPorts({ open, ssh, public: isPublic }, { compared, changed, 
   return h(
     "ul",
     { class: "ports" },
-    rules.slice(0, most).map((rule) => h("li", { class: isChanged(rule) && changed }, ruleInWords(rule))),
-    rules.length > most && h("li", { class: "remark" }, `and ${rules.length - most} more`),
+    rules.slice(0, max).map((rule) => h("li", { class: isChanged(rule) && changedClass }, ruleInWords(rule))),
+    rules.length > max && h("li", { class: "remark" }, `and ${rules.length - max} more`),
     !rules.length && h("li", { class: "remark" }, "No ports"),
     isSshBlocked && h("li", { class: "remark" }, "but SSH only through a tunnel"),
   );
 }
 
 /** The same for a row of a list. @param {Inbound} inbound */
-export const portsInBrief = (inbound) => openPorts(inbound, { most: BRIEF_RULES_MAX });
+export const portsInBrief = (inbound) => openPorts(inbound, { max: BRIEF_RULES_MAX });
 
 /** Edits `rows` in place. `descriptions`: only named firewalls keep them.
- * @param {Row[]} rows @param {{descriptions?: boolean, peers?: string}} [options] */
-export function rulesEditor(rows, { descriptions = false, peers = "Sources" } = {}) {
+ * @param {Row[]} rows @param {{descriptions?: boolean, peersHeading?: string}} [options] */
+export function rulesEditor(rows, { descriptions = false, peersHeading = "Sources" } = {}) {
   /** @param {Row} row */
   function add(row) {
     rows.push(row);
@@ -163,14 +163,14 @@ export function rulesEditor(rows, { descriptions = false, peers = "Sources" } = 
     return h("button", { ...props, onclick: () => isListed || add(row) }, `+ ${name}`);
   }
   const empty = () => ({ protocol: "tcp", ports: "", sources: "", description: "" });
-  const names = ["Protocol", "Ports", peers, ...descriptions ? ["Description"] : []];
+  const names = ["Protocol", "Ports", peersHeading, ...descriptions ? ["Description"] : []];
   return h(
     "div",
     { key: "rules", class: descriptions ? "rules described" : "rules" },
     rows.length
       ? h("div", { class: "rule heads", "aria-hidden": "true" }, names.map((name) => h("span", null, name)))
       : quiet("There are no rules, so no port is open."),
-    h("div", null, rows.map((row) => rowEditor(rows, row, descriptions, peers))),
+    h("div", null, rows.map((row) => rowEditor(rows, row, descriptions, peersHeading))),
     h(
       "div",
       { class: "presets" },
@@ -180,8 +180,8 @@ export function rulesEditor(rows, { descriptions = false, peers = "Sources" } = 
   );
 }
 
-/** @param {Row[]} rows @param {Row} row @param {boolean} descriptions @param {string} peers */
-function rowEditor(rows, row, descriptions, peers) {
+/** @param {Row[]} rows @param {Row} row @param {boolean} descriptions @param {string} peersHeading */
+function rowEditor(rows, row, descriptions, peersHeading) {
   const name = `Rule ${rows.indexOf(row) + 1}`;
   /** @param {string} label @param {keyof Row} part @param {Record<string, any>} props @param {any[]} [options] */
   function control(label, part, props, options) {
@@ -208,7 +208,7 @@ function rowEditor(rows, row, descriptions, peers) {
     { key: row, class: "rule", role: "group", "aria-label": name, mounted },
     control("Protocol", "protocol", {}, protocols.map((value) => h("option", { value }, nameOf(value)))),
     control("Ports", "ports", hasPorts(row.protocol) ? { placeholder: "e.g. 8080" } : unused),
-    control(peers, "sources", { placeholder: "Anywhere" }),
+    control(peersHeading, "sources", { placeholder: "Anywhere" }),
     descriptions && control("Description", "description", { placeholder: "Optional" }),
     h("button", { type: "button", "aria-label": `Remove ${name.toLowerCase()}`, onclick: remove }, "×"),
   );

@@ -1,13 +1,13 @@
 // @ts-check
-/** The fleet as this page holds it: read whole once, then its changes, every 2 s while somebody looks. */
-import { ask } from "./api.js";
+/** The page's copy of all nodes. It is read whole once, and then its changes every 2 s while the tab is visible. */
+import { callApi } from "./api.js";
 import { Freshness } from "./freshness.js";
 
 /** @typedef {{id: string, state: string, since_ms: number, site: string, role: string, address: string, flags: number, labels: Record<string, string>, hostname?: string, peer_address?: string, conditions?: string[]}} FleetNode */
 
 export const EVERY_MS = 2_000;
 export const LOCKED = 1, REVOKED = 2, QUARANTINED = 4;
-export const AWAY = new Set(["disconnected", "unreachable"]);
+export const OFFLINE_STATES = new Set(["disconnected", "unreachable"]);
 
 /** @param {FleetNode} node */
 export const flagWords = ({ flags }) =>
@@ -16,8 +16,8 @@ export const flagWords = ({ flags }) =>
 /** @param {FleetNode} node */
 export const flagged = (node) => flagWords(node).map((word) => `, ${word}`).join("");
 
-/** Whether a node is there and has a condition. That of a node that is away may be long over. @param {FleetNode} node */
-export const isAiling = (node) => Boolean(node.conditions?.length) && !AWAY.has(node.state);
+/** Whether a node is online and has a condition. That of an offline node may be long over. @param {FleetNode} node */
+export const hasCondition = (node) => Boolean(node.conditions?.length) && !OFFLINE_STATES.has(node.state);
 
 export const fleet = new class extends EventTarget {
   /** @type {Map<string, FleetNode>} */
@@ -30,8 +30,9 @@ export const fleet = new class extends EventTarget {
   /** Whether a node with GPUs is enabled, or a booking exists. */
   hasGpus = false;
   freshness = new Freshness();
+  /** The last answer's version. With it, the API sends only what has changed since. */
   #tag = "";
-  #reading = false;
+  #isReading = false;
 
   /** Read now, then again and again while somebody is signed in. A hidden tab asks nothing.
    * @param {() => boolean} isSignedIn */
@@ -46,16 +47,16 @@ export const fleet = new class extends EventTarget {
   }
 
   async read() {
-    if (document.hidden || this.#reading) return;
-    this.#reading = true;
+    if (document.hidden || this.#isReading) return;
+    this.#isReading = true;
     this.freshness.asked();
     try {
       let age_ms = 0;
-      const told = await ask(`/v1/fleet?since=${this.#tag}`, { onAge: (age) => age_ms = age });
-      const details = new Map(Object.entries(told.details ?? {}));
-      if (told.whole) this.nodes.clear();
-      for (const id of told.gone) this.nodes.delete(id);
-      for (const [id, state, since_ms, site, role, address, flags, place] of told.nodes) {
+      const answer = await callApi(`/v1/fleet?since=${this.#tag}`, { onAge: (age) => age_ms = age });
+      const details = new Map(Object.entries(answer.details ?? {}));
+      if (answer.whole) this.nodes.clear();
+      for (const id of answer.gone) this.nodes.delete(id);
+      for (const [id, state, since_ms, site, role, address, flags, labelsIndex] of answer.nodes) {
         this.nodes.set(id, {
           id,
           state,
@@ -64,18 +65,18 @@ export const fleet = new class extends EventTarget {
           role,
           address,
           flags,
-          labels: told.labels[place],
+          labels: answer.labels[labelsIndex],
           ...details.get(id),
         });
       }
-      if (told.whole || told.gone.length || told.nodes.length) this.version++;
-      [this.#tag, this.release] = [told.tag, told.release];
-      [this.hasInstances, this.hasGpus] = [told.has_instances, told.has_gpus];
+      if (answer.whole || answer.gone.length || answer.nodes.length) this.version++;
+      [this.#tag, this.release] = [answer.tag, answer.release];
+      [this.hasInstances, this.hasGpus] = [answer.has_instances, answer.has_gpus];
       this.freshness.answered(age_ms);
     } catch (failure) {
       this.freshness.failed(/** @type {Error} */ (failure));
     }
-    this.#reading = false;
+    this.#isReading = false;
     this.dispatchEvent(new Event("change"));
   }
 

@@ -1,16 +1,16 @@
 // @ts-check
 /** The table of the fleet: its order, its columns and the selection. */
 import { h } from "./dom.js";
-import { AWAY, fleet, isAiling, LOCKED } from "./fleet.js";
-import { act, asked, draw, go } from "./frame.js";
+import { fleet, hasCondition, LOCKED, OFFLINE_STATES } from "./fleet.js";
+import { draw, guardedButton, navigate, urlParam } from "./frame.js";
 import { hosts } from "./instances.js";
-import { query, time } from "./lists.js";
+import { time, withQuery } from "./lists.js";
 import { LongTable } from "./long_table.js";
 import { listText } from "./name_lists.js";
 import { labelDialog, lockDialog, terminalLink, unlockDialog } from "./node_acts.js";
 import { nodeBadges } from "./node_status.js";
 import { runDialog } from "./run_dialog.js";
-import { held } from "./selector.js";
+import { fieldOrLabel } from "./selector.js";
 import { counted, number } from "./words.js";
 
 /** @typedef {import("./fleet.js").FleetNode} FleetNode */
@@ -20,7 +20,7 @@ const RUN_NODES_MAX = 20_000;
 const TOO_MANY = `A run from the console takes at most ${number(RUN_NODES_MAX)} nodes. ` +
   "Select fewer, or use the command line with --selector and --max-concurrency.";
 
-/** By the names that the address has. A label's column has the label's key. */
+/** By the names that the URL has. A label's column has the label's key. */
 const TITLES = new Map(
   Object.entries({
     node: "Node",
@@ -35,28 +35,29 @@ const TITLES = new Map(
 );
 
 /** @type {Set<string>} */ const picked = new Set();
-/** The labels that most nodes have. @type {string[]} */ let common = [];
+/** The labels that most nodes have. @type {string[]} */ let labelColumns = [];
 let countedVersion = -1;
 /** Where a range begins. */ let lastPicked = "";
 
 /** @param {FleetNode} node */
-const away = (node) => Number(AWAY.has(node.state));
+const offlineRank = (node) => Number(OFFLINE_STATES.has(node.state));
 
 const table = new LongTable({
   label: "nodes",
   items: fleet.nodes,
-  usual: (a, b) =>
-    away(b) - away(a) || away(a) && b.since_ms - a.since_ms || Number(isAiling(b)) - Number(isAiling(a)) ||
+  defaultOrder: (a, b) =>
+    offlineRank(b) - offlineRank(a) || offlineRank(a) && b.since_ms - a.since_ms ||
+    Number(hasCondition(b)) - Number(hasCondition(a)) ||
     (a.id < b.id ? -1 : 1),
   sortText: (node, column) =>
     column === "node" ? node.id : column === "since" ? String(node.since_ms) : cell(node, column),
   pick,
 });
 
-/** The columns after the state: fixed ones, and the labels that most nodes have, or those of the address. */
+/** The columns after the state: fixed ones, and the labels that most nodes have, or those of the URL. */
 function columns() {
-  const named = asked("columns").split(",").map((one) => one.trim()).filter(Boolean);
-  return named.length ? named : ["site", "hardware", "system", ...common];
+  const named = urlParam("columns").split(",").map((name) => name.trim()).filter(Boolean);
+  return named.length ? named : ["site", "hardware", "system", ...labelColumns];
 }
 
 function commonLabels() {
@@ -71,16 +72,16 @@ function commonLabels() {
 
 /** @param {FleetNode} node @param {string} column */
 function cell(node, column) {
-  const own = (/** @type {string} */ name) => node.labels[`bc.dev/${name}`];
+  const builtIn = (/** @type {string} */ name) => node.labels[`bc.dev/${name}`];
   if (column === "hardware") {
     return [
-      own("cpus") && counted(Number(own("cpus")), "CPU"),
-      own("memory-gib") && `${number(Number(own("memory-gib")))} GiB`,
-      own("gpus") && counted(Number(own("gpus")), "GPU"),
+      builtIn("cpus") && counted(Number(builtIn("cpus")), "CPU"),
+      builtIn("memory-gib") && `${number(Number(builtIn("memory-gib")))} GiB`,
+      builtIn("gpus") && counted(Number(builtIn("gpus")), "GPU"),
     ].filter(Boolean).join(", ");
   }
-  if (column === "system") return own("os") ?? "";
-  return column === "address" ? node.address : held(node, column) ?? "";
+  if (column === "system") return builtIn("os") ?? "";
+  return column === "address" ? node.address : fieldOrLabel(node, column) ?? "";
 }
 
 /** @param {string} text in the box @param {FleetNode[]} found by it */
@@ -88,10 +89,10 @@ export function fleetTable(text, found) {
   const { version } = fleet;
   if (version !== countedVersion) {
     for (const id of picked) if (!fleet.nodes.has(id)) picked.delete(id);
-    [common, countedVersion] = [commonLabels(), version];
+    [labelColumns, countedVersion] = [commonLabels(), version];
   }
   table.arrange(found, { text, version, isUsed: picked.size > 0 });
-  const names = columns(), all = found.length > 0 && found.every((node) => picked.has(node.id));
+  const names = columns(), areAllPicked = found.length > 0 && found.every((node) => picked.has(node.id));
   const heads = [
     h(
       "th",
@@ -99,15 +100,15 @@ export function fleetTable(text, found) {
       h("input", {
         type: "checkbox",
         "aria-label": "select all that were found",
-        checked: all,
-        indeterminate: picked.size > 0 && !all,
+        checked: areAllPicked,
+        indeterminate: picked.size > 0 && !areAllPicked,
         onclick: () => {
-          if (all) picked.clear();
+          if (areAllPicked) picked.clear();
           else for (const node of found) picked.add(node.id);
           draw();
         },
       }),
-      picked.size > 0 && acts(found),
+      picked.size > 0 && selectionActions(found),
     ),
     ["node", "state", "since", ...names].map((name) => table.head(name, TITLES.get(name) ?? name)),
     h("th", null, h("span", { class: "unseen" }, "Actions")),
@@ -119,11 +120,11 @@ export function fleetTable(text, found) {
 export function showSelection(ids) {
   picked.clear();
   for (const id of ids) picked.add(id);
-  go(query("/console/nodes", { find: listText(ids) }));
+  navigate(withQuery("/console/nodes", { find: listText(ids) }));
 }
 
-/** No act reaches a node that the box hides. @param {FleetNode[]} found */
-function acts(found) {
+/** The buttons for the selection. They leave out selected nodes that the search hides. @param {FleetNode[]} found */
+function selectionActions(found) {
   const ids = found.map(({ id }) => id).filter((id) => picked.has(id));
   const locked = ids.filter((id) => (fleet.nodes.get(id)?.flags ?? 0) & LOCKED);
   const hidden = picked.size - ids.length;
@@ -135,11 +136,11 @@ function acts(found) {
       [
         ids.length > RUN_NODES_MAX
           ? h("button", { type: "button", disabled: true, title: TOO_MANY }, "Run…")
-          : act("Run…", { needs: "operator" }, () => runDialog(ids)),
-        act("Label…", { needs: "operator", whole: true }, () => labelDialog(ids)),
-        act("Lock…", { needs: "operator" }, () => lockDialog(ids)),
+          : guardedButton("Run…", { needs: "operator" }, () => runDialog(ids)),
+        guardedButton("Label…", { needs: "operator", unscoped: true }, () => labelDialog(ids)),
+        guardedButton("Lock…", { needs: "operator" }, () => lockDialog(ids)),
       ],
-    locked.length > 0 && act("Unlock…", { needs: "operator" }, () => unlockDialog(locked)),
+    locked.length > 0 && guardedButton("Unlock…", { needs: "operator" }, () => unlockDialog(locked)),
     h("button", {
       type: "button",
       onclick: () => {
@@ -172,13 +173,14 @@ function cells(node, names) {
   ];
 }
 
-/** Select a node, or drop it. With `isRange`, all from the one before go the same way. @param {string} id */
+/** Select or deselect a node. With `isRange`, do the same to all rows from the last picked one.
+ * @param {string} id */
 function pick(id, isRange = false) {
-  const isPicked = !picked.has(id), ends = [lastPicked, id].map((one) => table.order.indexOf(one));
+  const isPicked = !picked.has(id), ends = [lastPicked, id].map((end) => table.order.indexOf(end));
   const ids = isRange && !ends.includes(-1) ? table.order.slice(Math.min(...ends), Math.max(...ends) + 1) : [id];
-  for (const one of ids) {
-    if (isPicked) picked.add(one);
-    else picked.delete(one);
+  for (const rowId of ids) {
+    if (isPicked) picked.add(rowId);
+    else picked.delete(rowId);
   }
   lastPicked = id;
   draw();

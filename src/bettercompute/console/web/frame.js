@@ -1,6 +1,6 @@
 // @ts-check
-/** What every view needs: who looks, where they are, and buttons that know who may press them. */
-import { news } from "./api.js";
+/** What every view needs: who is signed in, the page's URL, and buttons that check the token's rights. */
+import { pageEvents } from "./api.js";
 import { h } from "./dom.js";
 
 export { base } from "./api.js";
@@ -17,26 +17,26 @@ export const frame = {
 export const OWNER_LABEL = "bc.dev/owner";
 
 /** The customer who is signed in, or "" for the provider. */
-export const customer = () => frame.me?.labels?.[OWNER_LABEL] ?? "";
+export const signedInCustomer = () => frame.me?.labels?.[OWNER_LABEL] ?? "";
 
 /** Whether that customer may order, and sees its cost. */
 export const hasSelfService = () => Boolean(frame.me?.self_service);
 
-export const draw = () => news.dispatchEvent(new Event("change"));
+export const draw = () => pageEvents.dispatchEvent(new Event("change"));
 
-/** Show another address of this page. @param {string} path */
-export function go(path) {
+/** Show another URL of this page. @param {string} path */
+export function navigate(path) {
   history.pushState(null, "", path);
   draw();
 }
 
 /** @param {string} name */
-export const asked = (name) => new URLSearchParams(location.search).get(name) ?? "";
+export const urlParam = (name) => new URLSearchParams(location.search).get(name) ?? "";
 
-/** This address with other questions. @param {Record<string, string | number>} wanted */
-export function address(wanted) {
+/** The page's URL with these query parameters; "" removes one. @param {Record<string, string | number>} params */
+export function urlWith(params) {
   const query = new URLSearchParams(location.search);
-  for (const [name, value] of Object.entries(wanted)) {
+  for (const [name, value] of Object.entries(params)) {
     if (value === "") query.delete(name);
     else query.set(name, String(value));
   }
@@ -44,44 +44,52 @@ export function address(wanted) {
   return location.pathname + (text ? `?${text}` : "");
 }
 
-/** Change what the address asks, without a new entry in the browser's history. @param {Record<string, string>} wanted */
-export function want(wanted) {
-  history.replaceState(null, "", address({ after: "", ...wanted }));
+/** Change the URL's query without a new entry in the browser's history. Lists return to their first page.
+ * @param {Record<string, string>} params */
+export function setUrlParams(params) {
+  history.replaceState(null, "", urlWith({ after: "", ...params }));
   draw();
 }
 
-/** `needs`: a role. `login`: as whom programs run. `whole`: closed to a token with a label scope.
- * `buyer`: closed to a customer's token without self-service.
- * `suspended`: open to a suspended customer. `deletes`: open to one that only its spending limit has suspended.
- * @typedef {{needs?: string, login?: string, whole?: boolean, buyer?: boolean, suspended?: boolean, deletes?: boolean}} Right */
+/** What an action requires of a token. `needs`: the lowest role. `login`: the lowest login on nodes.
+ * `unscoped`: no label scope, so no customer either. `selfService`: a customer needs self-service.
+ * `evenIfSuspended`: a suspended customer may. `evenAtLimit`: one that only its spending limit has suspended may.
+ * @typedef {{needs?: string, login?: string, unscoped?: boolean, selfService?: boolean, evenIfSuspended?: boolean, evenAtLimit?: boolean}} Right */
 
 /** Why the token may not do this, or "". @param {Right} right */
-export function refusal({ needs = "viewer", login = "none", whole = false, buyer = false, suspended, deletes }) {
+export function whyForbidden(
+  { needs = "viewer", login = "none", unscoped, selfService, evenIfSuspended, evenAtLimit },
+) {
   const me = /** @type {Me} */ (frame.me);
-  const isOpen = suspended || deletes && me.may_delete;
-  if (me.suspended && !isOpen && needs !== "viewer") return "Your account is suspended.";
-  if (buyer && hasSelfService()) return refusal({ needs: needs === "admin" ? "operator" : needs, suspended, deletes });
-  if ((buyer || whole) && customer()) {
-    return `This is the provider's. Your token is for the instances of ${customer()}.`;
+  const ignoresSuspension = evenIfSuspended || evenAtLimit && me.may_delete;
+  if (me.suspended && !ignoresSuspension && needs !== "viewer") return "Your account is suspended.";
+  if (selfService && hasSelfService()) {
+    return whyForbidden({ needs: needs === "admin" ? "operator" : needs, evenIfSuspended, evenAtLimit });
+  }
+  if ((selfService || unscoped) && signedInCustomer()) {
+    return `This is the provider's. Your token is for the instances of ${signedInCustomer()}.`;
   }
   if (ROLES.indexOf(me.role) < ROLES.indexOf(needs)) return `This needs the role ${needs}. Your token is ${me.role}.`;
   if (LOGINS.indexOf(me.login) < LOGINS.indexOf(login)) {
     return `This needs the login ${login}. Your token has ${me.login}.`;
   }
-  return whole && me.labels ? "This needs a token for all nodes. Yours has a label scope." : "";
+  return unscoped && me.labels ? "This needs a token for all nodes. Yours has a label scope." : "";
 }
+
+/** @param {Right} right */
+export const isAllowed = (right) => whyForbidden(right) === "";
 
 /** A button for a change. Without the right to it, it is disabled and says why.
  * @param {string} name @param {Right} right @param {() => unknown} onclick */
-export function act(name, right, onclick) {
-  const why = refusal(right);
+export function guardedButton(name, right, onclick) {
+  const why = whyForbidden(right);
   return h("button", { type: "button", onclick, disabled: why !== "", title: why || null }, name);
 }
 
 /** A button for a change, which only those see who may press it.
  * @param {string} name @param {Right} right @param {() => unknown} onclick */
-export const offer = (name, right, onclick) => !refusal(right) && act(name, right, onclick);
+export const buttonIfAllowed = (name, right, onclick) => isAllowed(right) && guardedButton(name, right, onclick);
 
 /** The same for the main action of a page. @param {string} name @param {Right} right @param {() => unknown} onclick */
-export const mainOffer = (name, right, onclick) =>
-  !refusal(right) && h("button", { type: "button", class: "main", onclick }, name);
+export const mainButtonIfAllowed = (name, right, onclick) =>
+  isAllowed(right) && h("button", { type: "button", class: "main", onclick }, name);

@@ -1,12 +1,12 @@
 // @ts-check
-/** How old the data on the page are. Whatever hands a view the API's answers has a `Freshness`, and shows it each time
- * that it does so. The frame greys the page if one of those is late, so a view has nothing to do, and nothing to forget. */
+/** How old the data on the page are. Each source of data (`read`, a `Feed`, `fleet`) has a `Freshness`, and marks it
+ * whenever a view uses the data. main.js greys the page if a marked one is late, so no view has to check. */
 
 // A view asks at least every 5 s and is drawn every second, so it is grey within 15 s.
 const LATE_MS = 7_000;
 
 /** Those that the drawing in progress has used. @type {Set<Freshness>} */
-const shown = new Set();
+const usedInDrawing = new Set();
 
 export class Freshness {
   /** When the last answer was true. 0: there was none. */
@@ -33,8 +33,8 @@ export class Freshness {
   }
 
   /** The page depends on it in this drawing. */
-  show() {
-    shown.add(this);
+  markUsed() {
+    usedInDrawing.add(this);
   }
 
   get isLate() {
@@ -49,13 +49,13 @@ export class Freshness {
 
 /** Sum up what was shown since the last call. `isHeard`: the age is that of data, not of a wait for the first. */
 export function takeFreshness() {
-  const all = [...shown].sort((a, b) => b.age_ms - a.age_ms), late = all.filter((one) => one.isLate);
-  shown.clear();
-  const oldest = late.find((one) => one.heard_ms) ?? late[0] ?? all.find((one) => one.isFollowed);
+  const all = [...usedInDrawing].sort((a, b) => b.age_ms - a.age_ms), late = all.filter((source) => source.isLate);
+  usedInDrawing.clear();
+  const oldest = late.find((source) => source.heard_ms) ?? late[0] ?? all.find((source) => source.isFollowed);
   return {
     isLate: late.length > 0,
     isHeard: Boolean(oldest?.heard_ms),
     age_s: Math.round((oldest?.age_ms ?? 0) / 1_000),
-    problem: late.find((one) => one.problem)?.problem ?? "",
+    problem: late.find((source) => source.problem)?.problem ?? "",
   };
 }

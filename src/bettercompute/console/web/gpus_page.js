@@ -1,25 +1,25 @@
 // @ts-check
 /** The GPUs: how many are booked, their calendar, and a list by day. A phone gets only the list. */
-import { bookPanel, openBook, outlines } from "./booking_create.js";
+import { bookPanel, formOutlines, openBook } from "./booking_create.js";
 import { bookingPanel } from "./booking_panel.js";
-import { holds, period, shortModel, watchHolds, worry } from "./bookings.js";
-import { calendar, caption, notClean, offSale, stacked } from "./calendar.js";
+import { holds, shortModel, shownPeriod, troubleOf, watchHolds } from "./bookings.js";
+import { calendar, caption, faultText, layOutRows, notCleanText } from "./calendar.js";
 import { daysAfter, firstFree, freeSteps, leastFree, midnight, periodAround, SPANS } from "./calendar_times.js";
 import { customerName } from "./customer_names.js";
 import { h } from "./dom.js";
 import { fleet } from "./fleet.js";
-import { address, asked, mainOffer, refusal, want } from "./frame.js";
+import { isAllowed, mainButtonIfAllowed, setUrlParams, urlParam, urlWith } from "./frame.js";
 import { ADMIN, enableDialog } from "./host_acts.js";
 import { OPERATOR } from "./instance_dialog.js";
 import { hosts } from "./instances.js";
-import { findBox, findProblem, mark, missing, nodeLinks, PAGE_ROWS, pageLinks, quiet } from "./lists.js";
+import { loadingOrError, nodeLinks, PAGE_ROWS, pageLinks, quiet, searchBox, searchError, stateDot } from "./lists.js";
 import { emptyState, notice, pageHead, switcher } from "./parts.js";
-import { meets, misread, NODE_COLUMNS, parse } from "./selector.js";
+import { matchesSearch, NODE_COLUMNS, parse, unsupportedKeyError } from "./selector.js";
 import {
-  are,
   capitalized,
   clock,
   counted,
+  countWithVerb,
   day,
   dayAndTime,
   during,
@@ -33,76 +33,79 @@ import {
 
 /** @typedef {import("./bookings.js").Hold} Hold */
 
-/** What the box asks of a booking. Every other requirement is about its node. */
-const OWN_KEYS = ["owner", "state"];
+/** The search keys that match a booking's own fields. All others match its node. */
+const BOOKING_KEYS = ["owner", "state"];
 const STRIP_PARTS = 336, PHONE_PX = 600;
 // What stands above the calendar's rows, and what they leave to the list below them.
 const ABOVE_PX = 330, LIST_PX = 200;
-const room_px = () => innerHeight - ABOVE_PX - LIST_PX;
+const calendarHeight_px = () => innerHeight - ABOVE_PX - LIST_PX;
 const compare = new Intl.Collator("en", { numeric: true }).compare;
 
-/** @type {ReturnType<typeof count> | null} */
-let view = null;
+/** @type {ReturnType<typeof search> | null} */
+let lastResult = null;
 
-/** What is found by the address, counted once for each change. */
-function look() {
-  const { from, until } = period(), outlined = outlines().flatMap(({ device_ids }) => Object.keys(device_ids));
+/** The search's result, which is computed again only when the data or the URL have changed. */
+function cachedSearch() {
+  const { from, until } = shownPeriod(), outlined = formOutlines().flatMap(({ device_ids }) => Object.keys(device_ids));
   const versions = [holds.version, hosts.version, fleet.version];
-  const key = [versions, from, until, room_px(), asked("model"), asked("find"), outlined].join();
-  return view = view?.key === key ? view : count(key, new Set(outlined));
+  const key = [versions, from, until, calendarHeight_px(), urlParam("model"), urlParam("find"), outlined].join();
+  return lastResult = lastResult?.key === key ? lastResult : search(key, new Set(outlined));
 }
 
-/** @param {string} key @param {Set<string>} outlined nodes that are shown whatever the address asks */
-function count(key, outlined) {
-  const { requirements, words, names } = parse(asked("find"), (name) => hosts.items.has(name));
-  const time = period(), now = Date.now();
-  const problem = misread(requirements, {
-    columns: [...NODE_COLUMNS, ...OWN_KEYS, "booking", "model", "gpus"],
-    understood: [...OWN_KEYS, "host", "site", "role"],
+/** Find the calendar's rows and bookings. `chosen` is null unless the search selects among the bookings.
+ * @param {string} key @param {Set<string>} outlined the nodes of the open form, which no search hides */
+function search(key, outlined) {
+  const { requirements, words, names } = parse(urlParam("find"), (name) => hosts.items.has(name));
+  const time = shownPeriod(), now = Date.now();
+  const problem = unsupportedKeyError(requirements, {
+    columns: [...NODE_COLUMNS, ...BOOKING_KEYS, "booking", "model", "gpus"],
+    understood: [...BOOKING_KEYS, "host", "site", "role"],
     labelled: fleet.nodes,
   });
-  const own = requirements.filter(({ key }) => OWN_KEYS.includes(key));
-  const ofNode = requirements.filter((one) => !own.includes(one));
-  /** @param {string} id @param {Parameters<typeof meets>[1]} wanted */
-  function isNode(id, wanted) {
+  const ofBooking = requirements.filter(({ key }) => BOOKING_KEYS.includes(key));
+  const ofNode = requirements.filter((requirement) => !ofBooking.includes(requirement));
+  /** @param {string} id @param {Parameters<typeof matchesSearch>[1]} wanted */
+  function nodeMatches(id, wanted) {
     const node = fleet.nodes.get(id) ??
       { id, state: "", since_ms: 0, site: "", role: "", address: "", flags: 0, labels: {} };
-    return !problem && meets({ ...node, labels: { ...node.labels, host: id } }, wanted);
+    return !problem && matchesSearch({ ...node, labels: { ...node.labels, host: id } }, wanted);
   }
-  /** @param {Hold} hold @param {string[]} left the words that its node does not answer */
-  const isHold = ({ booking_id, owner, state, at_risk }, left) =>
-    own.every(({ key, values, negated }) => {
+  /** @param {Hold} hold @param {string[]} otherWords the search words that its node does not match */
+  const holdMatches = ({ booking_id, owner, state, at_risk }, otherWords) =>
+    ofBooking.every(({ key, values, negated }) => {
       const has = key === "owner" ? [owner] : [state, at_risk ? "at-risk" : state];
-      return has.some((one) => values ? values.includes(one) : one !== "") !== negated;
-    }) && left.every((word) => owner.toLowerCase().includes(word) || booking_id.startsWith(word));
+      return has.some((value) => values ? values.includes(value) : value !== "") !== negated;
+    }) && otherWords.every((word) => owner.toLowerCase().includes(word) || booking_id.startsWith(word));
   const inTime = [...holds.items.values()].filter(({ from, until }) => from < time.until && until > time.from);
   const byNode = Map.groupBy(inTime.sort((a, b) => a.from - b.from), (hold) => hold.node_id);
   /** @type {Hold[]} */ const found = [];
   let isNarrowed = false;
   // A booking may be on a node that is no host here: it was forgotten.
-  const rows = stacked(
+  const rows = layOutRows(
     [...new Set([...hosts.items.keys(), ...byNode.keys()])].sort(compare).flatMap((node_id) => {
       const host = hosts.items.get(node_id), all = byNode.get(node_id) ?? [];
-      const isShown = outlined.has(node_id);
-      const gpus = host?.gpus.filter(({ model }) => isShown || !asked("model") || model === asked("model")) ?? [];
-      const lanes = gpus.map((one) => one.device_id);
+      const isOutlined = outlined.has(node_id);
+      const gpus = host?.gpus.filter(({ model }) => isOutlined || !urlParam("model") || model === urlParam("model")) ??
+        [];
+      const lanes = gpus.map((gpu) => gpu.device_id);
       if (host && !(gpus.length && (host.enabled || all.length))) return [];
-      if (!isShown && !isNode(node_id, { requirements: ofNode, words: [], names })) return [];
-      const left = words.filter((word) =>
-        !isNode(node_id, { requirements: [], words: [word] }) &&
-        !gpus.some((one) => one.model.toLowerCase().includes(word))
+      if (!isOutlined && !nodeMatches(node_id, { requirements: ofNode, words: [], names })) return [];
+      const otherWords = words.filter((word) =>
+        !nodeMatches(node_id, { requirements: [], words: [word] }) &&
+        !gpus.some((gpu) => gpu.model.toLowerCase().includes(word))
       );
       const held = host ? all.filter(({ device_ids }) => device_ids.some((id) => lanes.includes(id))) : all;
-      const wanted = held.filter((hold) => isHold(hold, left)), isAsked = own.length + left.length > 0;
+      const wanted = held.filter((hold) => holdMatches(hold, otherWords)),
+        selectsBookings = ofBooking.length + otherWords.length > 0;
       for (const hold of wanted) found.push(hold);
-      isNarrowed ||= isAsked && wanted.length > 0;
-      if (!host || isAsked && !wanted.length && !isShown) return [];
-      const closed = gpus.filter((one) =>
-        !host.enabled || host.away_since || one.not_clean || one.fault || one.instance_id
+      isNarrowed ||= selectsBookings && wanted.length > 0;
+      if (!host || selectsBookings && !wanted.length && !isOutlined) return [];
+      const closed = gpus.filter((gpu) =>
+        !host.enabled || host.away_since || gpu.not_clean || gpu.fault || gpu.instance_id
       );
-      return { host, gpus, lanes, holds: held, closed: new Set(closed.map((one) => one.device_id)) };
+      return { host, gpus, lanes, holds: held, closed: new Set(closed.map((gpu) => gpu.device_id)) };
     }),
-    room_px(),
+    calendarHeight_px(),
   );
   const steps = rows.map((row) => freeSteps(row, now));
   return {
@@ -117,33 +120,33 @@ function count(key, outlined) {
   };
 }
 
-/** @typedef {ReturnType<typeof count>} View */
+/** @typedef {ReturnType<typeof search>} SearchResult */
 
 export function gpusPage() {
   const isStale = watchHolds(), unread = [holds, hosts.watch()].find((feed) => !feed.isRead);
-  if (unread) return [pageHead("GPUs"), missing(unread)];
-  const view = look(),
-    { rows, free, total, chosen } = view,
-    hasCalendar = innerWidth > PHONE_PX && (rows.length > 0 || !view.found.length),
-    isList = !hasCalendar || asked("as") === "list";
+  if (unread) return [pageHead("GPUs"), loadingOrError(unread)];
+  const result = cachedSearch(),
+    { rows, free, total, chosen } = result,
+    hasCalendar = innerWidth > PHONE_PX && (rows.length > 0 || !result.found.length),
+    isList = !hasCalendar || urlParam("as") === "list";
   const enabled = [...hosts.items.values()].filter((host) => host.enabled);
   const models = [...new Set(enabled.flatMap(({ gpus }) => gpus.map(({ model }) => model)))].sort(compare);
-  const book = models.length && !refusal(OPERATOR) ? openBook : null;
-  const side = asked("booking") ? bookingPanel(asked("booking")) : bookPanel(models);
-  const picture = isList ? days(view) : rows.length > 0 && [
-    calendar({ period: period(), rows, free, total, found: chosen, outlines: outlines(), book, isStale }),
-    rows[rows.length - 1].bottom <= room_px() && days(view),
+  const book = models.length && isAllowed(OPERATOR) ? openBook : null;
+  const side = urlParam("booking") ? bookingPanel(urlParam("booking")) : bookPanel(models);
+  const picture = isList ? listByDay(result) : rows.length > 0 && [
+    calendar({ period: shownPeriod(), rows, free, total, found: chosen, outlines: formOutlines(), book, isStale }),
+    rows[rows.length - 1].bottom <= calendarHeight_px() && listByDay(result),
   ];
   return [
     pageHead("GPUs", {
-      lead: headline(view, models.length > 0),
+      lead: headline(result, models.length > 0),
       actions: [
-        findBox("Node, customer, or owner=acme,rack=7"),
-        book && mainOffer("Book…", OPERATOR, () => openBook()),
+        searchBox("Node, customer, or owner=acme,rack=7"),
+        book && mainButtonIfAllowed("Book…", OPERATOR, () => openBook()),
       ],
     }),
-    findProblem(view.problem),
-    troubles(view),
+    searchError(result.problem),
+    troubles(result),
     h(
       "div",
       { key: "beside", class: "beside gpus" },
@@ -164,78 +167,82 @@ const noGpus = () =>
     "gpu",
     "No GPUs yet",
     "Enable a node that has GPUs to offer them for bookings.",
-    mainOffer("Enable a host…", ADMIN, () => enableDialog()),
+    mainButtonIfAllowed("Enable a host…", ADMIN, () => enableDialog()),
   );
 
 /** @param {boolean} canBook */
 const explanation = (canBook) => `A row is a node, with a lane for each GPU.${canBook ? " Drag to book." : ""}`;
 
 /** @param {Hold[]} some */
-const bookingsIn = (some) => new Set(some.map((hold) => hold.booking_id)).size;
+const countBookings = (some) => new Set(some.map((hold) => hold.booking_id)).size;
 
-/** @param {View} view @param {boolean} hasGpus */
+/** @param {SearchResult} view @param {boolean} hasGpus */
 function headline({ rows, steps, found, chosen, total }, hasGpus) {
-  const { from, until, span } = period(), now = Date.now(), isNow = from <= now && now < until, at = isNow ? now : from;
+  const { from, until, span } = shownPeriod(), now = Date.now();
+  const isNow = from <= now && now < until, at = isNow ? now : from;
   const holding = (/** @type {Hold[]} */ some) => some.filter((hold) => hold.from <= at && at < hold.until);
   const then = isNow ? "" : ` ${when(at)}`;
   if (chosen) {
-    if (!found.length) return `No booking ${asked("find").trim() ? "matches " : ""}in this ${span}`;
+    if (!found.length) return `No booking ${urlParam("find").trim() ? "matches " : ""}in this ${span}`;
     const gpus = holding(found).reduce((sum, hold) => sum + hold.device_ids.length, 0);
-    const bookings = counted(bookingsIn(found), "booking"), verb = gpus === 1 ? "GPU is" : "GPUs are";
+    const bookings = counted(countBookings(found), "booking"), verb = gpus === 1 ? "GPU is" : "GPUs are";
     return [`${bookings} in this ${span}; `, number(gpus), ` ${verb} held${then || " now"}`];
   }
   if (!rows.length) return hasGpus && "Nothing matches";
   const booked = rows.reduce((sum, row) => {
     const held = holding(row.holds).flatMap((hold) => hold.device_ids);
-    return sum + row.gpus.filter((one) => one.instance_id || held.includes(one.device_id)).length;
+    return sum + row.gpus.filter((gpu) => gpu.instance_id || held.includes(gpu.device_id)).length;
   }, 0);
-  const [model, other] = new Set(rows.flatMap(({ gpus }) => gpus.map(({ model }) => shortModel(model))));
+  const [model, otherModel] = new Set(rows.flatMap(({ gpus }) => gpus.map(({ model }) => shortModel(model))));
   // Whole GPUs say more than the many parts of a divided one.
-  const together = Math.max(...rows.map(({ gpus }) => gpus.filter((one) => !one.parent_id).length)) ||
+  const gpusPerNode = Math.max(...rows.map(({ gpus }) => gpus.filter((gpu) => !gpu.parent_id).length)) ||
     Math.max(...rows.map(({ gpus }) => gpus.length));
-  const first = Math.min(...steps.map((one) => firstFree(one, together, Math.max(at, now))));
-  const many = together === 1 ? "one is" : `${together} together are`;
+  const firstFree_ms = Math.min(...steps.map((nodeSteps) => firstFree(nodeSteps, gpusPerNode, Math.max(at, now))));
+  const many = gpusPerNode === 1 ? "one is" : `${gpusPerNode} together are`;
   return [
     number(booked),
-    ` of ${other || !model ? counted(total, "GPU") : `${number(total)} ${model}`} `,
+    ` of ${otherModel || !model ? counted(total, "GPU") : `${number(total)} ${model}`} `,
     `${until <= now ? booked === 1 ? "was" : "were" : booked === 1 ? "is" : "are"} booked${then}`,
     until > now &&
-    (first >= until
-      ? `; no ${together === 1 ? "GPU is" : many} free before ${dayAndTime(until)}`
-      : `; ${many} free ${first > at ? when(first) : isNow ? "now" : "then"}`),
+    (firstFree_ms >= until
+      ? `; no ${gpusPerNode === 1 ? "GPU is" : many} free before ${dayAndTime(until)}`
+      : `; ${many} free ${firstFree_ms > at ? when(firstFree_ms) : isNow ? "now" : "then"}`),
   ];
 }
 
 /** @param {string} node_id */
 const gpusLink = (node_id) => h("a", { class: "link", href: `/console/nodes/${node_id}?tab=gpus` }, node_id);
 
-/** @param {View} view */
+/** @param {SearchResult} view */
 function troubles({ rows, found }) {
-  const text = asked("find");
+  const text = urlParam("find");
   /** @param {string} part @param {string} words */
   const narrowing = (part, words) =>
     h("a", {
       class: "link",
-      href: address({ find: text.includes(part) ? text : [text.trim(), part].filter(Boolean).join() }),
+      href: urlWith({ find: text.includes(part) ? text : [text.trim(), part].filter(Boolean).join() }),
     }, words);
-  /** @param {"fault" | "not_clean"} flaw @param {string} words @param {typeof notClean} why */
+  /** @param {"fault" | "not_clean"} flaw @param {string} words @param {typeof notCleanText} why */
   function flawed(flaw, words, why) {
-    const hit = rows.map(({ host, gpus }) => ({ host, gpus: gpus.filter((one) => one[flaw]) }))
+    const hit = rows.map(({ host, gpus }) => ({ host, gpus: gpus.filter((gpu) => gpu[flaw]) }))
       .filter(({ gpus }) => gpus.length);
     const node_ids = hit.map(({ host }) => host.node_id);
     return hit.length > 0 && [
-      mark("failed"),
-      narrowing(`host in (${node_ids.join()})`, `${are(hit.flatMap(({ gpus }) => gpus).length, "GPU")} ${words}`),
+      stateDot("failed"),
+      narrowing(
+        `host in (${node_ids.join()})`,
+        `${countWithVerb(hit.flatMap(({ gpus }) => gpus).length, "GPU")} ${words}`,
+      ),
       h("span", { title: why(hit[0].host, hit[0].gpus) }, " on ", nodeLinks(node_ids, gpusLink, 2)),
     ];
   }
-  const risks = bookingsIn(found.filter((hold) => hold.at_risk));
-  const waits = bookingsIn(found.filter((hold) => hold.state === "waiting"));
+  const risks = countBookings(found.filter((hold) => hold.at_risk));
+  const waits = countBookings(found.filter((hold) => hold.state === "waiting"));
   const lines = [
-    flawed("fault", "out of service", (_, gpus) => offSale(gpus)),
-    flawed("not_clean", "not clean", notClean),
-    risks > 0 && [mark("warning"), narrowing("state=at-risk", `${are(risks, "booking")} at risk`)],
-    waits > 0 && [h("i", null), narrowing("state=waiting", `${are(waits, "booking")} waiting`)],
+    flawed("fault", "out of service", (_, gpus) => faultText(gpus)),
+    flawed("not_clean", "not clean", notCleanText),
+    risks > 0 && [stateDot("warning"), narrowing("state=at-risk", `${countWithVerb(risks, "booking")} at risk`)],
+    waits > 0 && [h("i", null), narrowing("state=waiting", `${countWithVerb(waits, "booking")} waiting`)],
   ].filter(Boolean);
   return lines.length > 0 &&
     notice("warn", h("div", { class: "finding-lines" }, lines.map((line) => h("p", null, line))));
@@ -243,22 +250,22 @@ function troubles({ rows, found }) {
 
 /** @param {string[]} models @param {string} words @param {boolean} hasCalendar */
 function controls(models, words, hasCalendar) {
-  const { span, from, until } = period();
+  const { span, from, until } = shownPeriod();
   /** @param {string} name @param {string} sign @param {number} by */
   const step = (name, sign, by) => {
-    const href = address({ from: iso(daysAfter(from, by * SPANS[span].days)), after: "" });
+    const href = urlWith({ from: iso(daysAfter(from, by * SPANS[span].days)), after: "" });
     return h("a", { class: "button", href, "aria-label": name }, sign);
   };
   /** @param {string} name */
   const spanLink = (name) => {
-    const href = address({
+    const href = urlWith({
       span: name,
-      from: asked("from") && iso(name === "day" ? from : periodAround(name, from).from),
+      from: urlParam("from") && iso(name === "day" ? from : periodAround(name, from).from),
     });
     return { name: capitalized(name), href, isCurrent: name === span };
   };
   /** @param {string} name @param {string} as */
-  const formLink = (name, as) => ({ name, href: address({ as, after: "" }), isCurrent: as === asked("as") });
+  const formLink = (name, as) => ({ name, href: urlWith({ as, after: "" }), isCurrent: as === urlParam("as") });
   return h(
     "div",
     { key: "controls", class: "controls" },
@@ -266,47 +273,53 @@ function controls(models, words, hasCalendar) {
       "nav",
       { class: "acts", "aria-label": "period" },
       step("earlier", "‹", -1),
-      h("a", { class: "button", href: address({ from: "", after: "" }) }, "Now"),
+      h("a", { class: "button", href: urlWith({ from: "", after: "" }) }, "Now"),
       step("later", "›", 1),
       h("b", null, day(from), day(until - 1) !== day(from) && ` to ${day(until - 1)}`),
     ),
     h("p", { class: "quiet" }, words),
-    (models.length > 1 || asked("model")) && h(
+    (models.length > 1 || urlParam("model")) && h(
       "select",
       {
         "aria-label": "model of the GPUs shown",
-        value: asked("model"),
-        oninput: (/** @type {any} */ event) => want({ model: event.target.value }),
+        value: urlParam("model"),
+        oninput: (/** @type {any} */ event) => setUrlParams({ model: event.target.value }),
       },
       h("option", { value: "" }, "All models"),
       models.map((model) => h("option", { value: model }, shortModel(model))),
     ),
     switcher("span", Object.keys(SPANS).map(spanLink)),
-    hasCalendar &&
-      switcher("shown as", [formLink("Calendar", ""), formLink("List", "list")]),
+    hasCalendar && switcher("shown as", [formLink("Calendar", ""), formLink("List", "list")]),
   );
 }
 
-/** The bookings by the day on which they begin; those that run already stand first. @param {View} view */
-function days({ found, steps, total }) {
-  const { from, until } = period(), now = Date.now(), isNow = from <= now && now < until, first = isNow ? now : from;
-  const all = [...Map.groupBy(found.filter((hold) => hold.until > first), (hold) => hold.booking_id).values()]
+/** The bookings by the day on which they begin; those that run already stand first. @param {SearchResult} view */
+function listByDay({ found, steps, total }) {
+  const { from, until } = shownPeriod(), now = Date.now();
+  const isNow = from <= now && now < until, listStart = isNow ? now : from;
+  const all = [...Map.groupBy(found.filter((hold) => hold.until > listStart), (hold) => hold.booking_id).values()]
     .map((parts) => parts.sort((a, b) => a.from - b.from))
-    .sort(([a], [b]) => Math.max(a.from, first) - Math.max(b.from, first) || a.until - b.until);
-  const after = Number(asked("after")) || 0, end = after + PAGE_ROWS;
-  const byDay = Map.groupBy(all.slice(after, end), ([hold]) => hold.from <= first ? first : midnight(hold.from) - 0.5);
+    .sort(([a], [b]) => Math.max(a.from, listStart) - Math.max(b.from, listStart) || a.until - b.until);
+  const after = Number(urlParam("after")) || 0, end = after + PAGE_ROWS;
+  // The half millisecond keeps a day's key apart from `listStart`, which may be a midnight too.
+  const byDay = Map.groupBy(
+    all.slice(after, end),
+    ([hold]) => hold.from <= listStart ? listStart : midnight(hold.from) - 0.5,
+  );
   /** @param {Hold[]} parts */
   function entry(parts) {
-    const [hold] = parts, node_ids = parts.map((one) => one.node_id), ends = Math.max(...parts.map((one) => one.until));
-    const trouble = worry(parts.find(worry) ?? hold);
+    const [hold] = parts,
+      node_ids = parts.map((part) => part.node_id),
+      ends = Math.max(...parts.map((part) => part.until));
+    const trouble = troubleOf(parts.find(troubleOf) ?? hold);
     return h(
       "li",
       { key: hold.booking_id },
       h(
         "a",
         {
-          href: address({ booking: hold.booking_id, node: "" }),
-          "aria-current": hold.booking_id === asked("booking") && "true",
+          href: urlWith({ booking: hold.booking_id, node: "" }),
+          "aria-current": hold.booking_id === urlParam("booking") && "true",
         },
         h(
           "b",
@@ -314,7 +327,7 @@ function days({ found, steps, total }) {
           hold.owner && `${customerName(hold.owner)}: `,
           counted(hold.device_ids.length * parts.length, "GPU"),
         ),
-        h("span", null, trouble === "at risk" && mark("warning"), trouble),
+        h("span", null, trouble === "at risk" && stateDot("warning"), trouble),
         h(
           "span",
           { class: "quiet" },
@@ -328,16 +341,16 @@ function days({ found, steps, total }) {
     "div",
     { key: "days", class: "agenda" },
     [...byDay].map(([key, bookings]) => {
-      const at = Math.ceil(key), isRunning = key === first && isNow;
-      const time = { from: Math.max(at, first), until: isRunning ? now + 1 : daysAfter(midnight(at), 1) };
+      const at = Math.ceil(key), isRunning = key === listStart && isNow;
+      const time = { from: Math.max(at, listStart), until: isRunning ? now + 1 : daysAfter(midnight(at), 1) };
       return h(
         "section",
         // The present moment as a key would make new links at each drawing, which lose clicks and the focus.
-        { key: key === first ? "first" : key },
+        { key: key === listStart ? "first" : key },
         h(
           "h2",
           { class: "apart" },
-          isRunning ? "Now" : key === first ? "Started earlier" : `${weekday(at)} ${day(at)}`,
+          isRunning ? "Now" : key === listStart ? "Started earlier" : `${weekday(at)} ${day(at)}`,
           total > 0 && h("span", null, `${isRunning ? "" : "at least "}${number(leastFree(steps, time, 1)[0])} free`),
         ),
         h("ul", null, bookings.map(entry)),

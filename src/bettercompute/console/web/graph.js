@@ -17,36 +17,37 @@ const ARROWS = { ArrowLeft: -1, ArrowRight: 1 };
 let pointed = { title: "", index: -1 };
 
 /** Writes 16000 as "16 kbit/s". @param {string} unit */
-export const decimal = (unit) => (/** @type {number} */ value) => {
+export const decimalFormat = (unit) => (/** @type {number} */ value) => {
   const power = Math.max(0, Math.min(4, Math.floor(Math.log10(value) / 3)));
   return `${number(Math.round(10 * value / 1000 ** power) / 10)} ${" kMGT"[power].trim()}${unit}`;
 };
 
-/** The round values of the grid's lines, from the top down to 0. @param {number} peak @param {number} least */
-function scale(peak, least) {
-  const rough = Math.max(peak, least) / GRID_STEPS, decade = 10 ** Math.floor(Math.log10(rough));
-  const step = peak > least ? decade * ([1, 2, 2.5, 5].find((one) => one * decade >= rough) ?? 10) : rough;
-  const steps = Math.ceil(Math.max(peak, least) / step);
+/** The round values of the grid's lines, from the top down to 0. @param {number} peak @param {number} lowestTop */
+function gridValues(peak, lowestTop) {
+  const rough = Math.max(peak, lowestTop) / GRID_STEPS, decade = 10 ** Math.floor(Math.log10(rough));
+  const step = peak > lowestTop ? decade * ([1, 2, 2.5, 5].find((factor) => factor * decade >= rough) ?? 10) : rough;
+  const steps = Math.ceil(Math.max(peak, lowestTop) / step);
   return Array.from({ length: steps + 1 }, (_, index) => (steps - index) * step);
 }
 
-/** `least`: the lowest top of the scale, so that an idle server looks idle. `bars`: in place of a line.
+/** `lowestTop`: the lowest top of the scale, so that an idle server looks idle. `bars`: in place of a line.
  * @param {string} title @param {Point[]} points the oldest first
- * @param {{summary: string, words: (value: number) => string, least: number, axis: TimeAxis, bars?: boolean}} options */
-export function graph(title, points, { summary, words, least, axis, bars = false }) {
-  const grid = scale(Math.max(...points.map(({ value }) => value)), least);
+ * @param {{summary: string, format: (value: number) => string, lowestTop: number, axis: TimeAxis, bars?: boolean}} options */
+export function graph(title, points, { summary, format, lowestTop, axis, bars = false }) {
+  const grid = gridValues(Math.max(...points.map(({ value }) => value)), lowestTop);
   const x = (/** @type {number} */ at) => 100 * Math.max(0, Math.min(1, (at - axis.from) / (axis.until - axis.from)));
   const y = (/** @type {number} */ value) => 100 - Math.max(100 * value / grid[0], value && LEAST_HEIGHT_PERCENT);
   const middle = (/** @type {Point} */ { from, until }) => (x(from) + x(until)) / 2;
+  /** The SVG paths of the fill and of its upper edge. */
   let area = "", line = "";
   points.forEach((point, index) => {
     const inset = bars ? .4 : 0, left = x(point.from) + inset, right = x(point.until) - inset, top = y(point.value);
     // A time without records is a gap, not a slope.
     const begins = bars || points[index - 1]?.until !== point.from;
     const ends = bars || points[index + 1]?.from !== point.until;
-    const piece = `${begins ? `${left} ${top}` : ""}L${middle(point)} ${top}${ends ? `H${right}` : ""}`;
-    line += (begins ? "M" : "") + piece;
-    area += (begins ? `M${left} 100L` : "") + piece + (ends ? "V100Z" : "");
+    const segment = `${begins ? `${left} ${top}` : ""}L${middle(point)} ${top}${ends ? `H${right}` : ""}`;
+    line += (begins ? "M" : "") + segment;
+    area += (begins ? `M${left} 100L` : "") + segment + (ends ? "V100Z" : "");
   });
   const shown = pointed.title === title && points[pointed.index];
   /** @param {number} index */
@@ -58,7 +59,7 @@ export function graph(title, points, { summary, words, least, axis, bars = false
   /** @param {any} event */
   function follow({ clientX, currentTarget }) {
     const { left, width } = currentTarget.getBoundingClientRect();
-    const distances = points.map((one) => Math.abs(middle(one) - 100 * (clientX - left) / width));
+    const distances = points.map((sample) => Math.abs(middle(sample) - 100 * (clientX - left) / width));
     point(distances.indexOf(Math.min(...distances)));
   }
   const handlers = {
@@ -80,7 +81,7 @@ export function graph(title, points, { summary, words, least, axis, bars = false
     h(
       "div",
       { class: "plot", role: "img", tabindex: 0, "aria-label": `${title}: ${summary}`, ...handlers },
-      grid.map((value) => h("div", { class: "level", style: { top: `${y(value)}%` } }, h("span", null, words(value)))),
+      grid.map((value) => h("div", { class: "level", style: { top: `${y(value)}%` } }, h("span", null, format(value)))),
       axis.ticks.map(({ at, text }) =>
         h("div", { class: "tick", style: { left: `${x(at)}%` } }, h("span", null, text))
       ),
@@ -98,7 +99,7 @@ export function graph(title, points, { summary, words, least, axis, bars = false
       shown && h(
         "p",
         { style: { left: `${middle(shown)}%`, translate: `-${middle(shown)}%` } },
-        h("b", null, words(shown.value)),
+        h("b", null, format(shown.value)),
         ` ${shown.when()}`,
       ),
     ),

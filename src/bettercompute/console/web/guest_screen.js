@@ -1,10 +1,10 @@
 // @ts-check
-/** A guest's screen, which noVNC draws from a tunnel. It ends when its place has left the page. */
-import { news } from "./api.js";
+/** A guest's screen, which noVNC draws from a tunnel. The tunnel closes when the screen's element leaves the page. */
+import { pageEvents } from "./api.js";
 import { field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { draw } from "./frame.js";
-import { pathOf, wording } from "./instance_dialog.js";
+import { instancePath, wording } from "./instance_dialog.js";
 import { Tunnel } from "./tunnel.js";
 
 /** @typedef {import("./instance_dialog.js").Detail} Detail */
@@ -16,38 +16,38 @@ const CONTROLS = { ControlLeft: 0xffe3, ControlRight: 0xffe4 };
 const SHIFTED = /[A-Z~!@#$%^&*()_+{}|:"<>?]/;
 
 /** @type {GuestScreen | null} */
-let open = null;
+let openScreen = null;
 
 /** The screen of an instance. A view calls this whenever it is drawn. @param {Detail} instance */
 export function screenOf(instance) {
-  if (!open || open.id !== instance.instance_id) {
-    open?.close();
-    open = new GuestScreen(instance.instance_id);
+  if (!openScreen || openScreen.id !== instance.instance_id) {
+    openScreen?.close();
+    openScreen = new GuestScreen(instance.instance_id);
   }
-  open.follow(instance);
-  return open;
+  openScreen.follow(instance);
+  return openScreen;
 }
 
-news.addEventListener("change", () =>
+pageEvents.addEventListener("change", () =>
   setTimeout(() => {
-    if (!open?.place || open.place.isConnected) return;
-    open.close();
-    open = null;
+    if (!openScreen?.place || openScreen.place.isConnected) return;
+    openScreen.close();
+    openScreen = null;
   }));
 
 // The next key is for the guest, not for the button that was pressed.
-news.addEventListener("acted", () => setTimeout(() => open?.focus()));
+pageEvents.addEventListener("acted", () => setTimeout(() => openScreen?.focus()));
 
 export class GuestScreen {
   /** @type {HTMLElement | null} */ place = null;
   /** Why there is no screen, as a sentence. */
-  ending = "";
-  /** noVNC's class. Null: this installation has none. @type {any} */ #Viewer;
+  endMessage = "";
+  /** noVNC's class. Null: this installation has none. Undefined: not loaded yet, or closed. @type {any} */ #ViewerClass;
   /** noVNC's client, while there is a tunnel. @type {any} */ #viewer = null;
   #isLive = false;
   #isTyping = false;
-  /** The start of the guest that was tried last. One that has started or moved since is tried again. */
-  #tried = "";
+  /** The guest's start time and host at the last attempt. When they change, `follow` connects again. */
+  #triedStart = "";
 
   /** @param {string} id */
   constructor(id) {
@@ -55,16 +55,17 @@ export class GuestScreen {
   }
 
   get status() {
-    return this.#isTyping ? "typing" : this.#isLive ? "live" : this.ending ? "ended" : "connecting";
+    return this.#isTyping ? "typing" : this.#isLive ? "live" : this.endMessage ? "ended" : "connecting";
   }
 
   get isInstalled() {
-    return this.#Viewer !== null;
+    return this.#ViewerClass !== null;
   }
 
   /** Where the picture goes. @param {string} tag @param {Record<string, any>} [props] */
   view(tag, props) {
-    return h(tag, { ...props, key: this, own: true, mounted: (/** @type {HTMLElement} */ place) => this.#open(place) });
+    const mounted = (/** @type {HTMLElement} */ place) => this.#open(place);
+    return h(tag, { ...props, key: this, keepChildren: true, mounted });
   }
 
   buttons() {
@@ -82,19 +83,19 @@ export class GuestScreen {
   follow(instance) {
     const { state, state_since, node_id, host_away_since, isos } = instance;
     const start = `${state_since} ${node_id} ${host_away_since}`;
-    if (this.#viewer || !this.#Viewer) return;
+    if (this.#viewer || !this.#ViewerClass) return;
     if (state !== "running") {
-      this.ending = `The ${wording.noun} is ${state}. The screen appears when it runs.`;
-      if (state === "starting" && isos.some(Boolean)) this.ending += " An ISO may have to be downloaded first.";
-    } else if (start !== this.#tried) {
-      this.#tried = start;
+      this.endMessage = `The ${wording.noun} is ${state}. The screen appears when it runs.`;
+      if (state === "starting" && isos.some(Boolean)) this.endMessage += " An ISO may have to be downloaded first.";
+    } else if (start !== this.#triedStart) {
+      this.#triedStart = start;
       this.#connect(instance);
     }
   }
 
   /** Connect again at the next drawing. */
   retry() {
-    this.#tried = "";
+    this.#triedStart = "";
     draw();
   }
 
@@ -103,7 +104,7 @@ export class GuestScreen {
   }
 
   close() {
-    this.#Viewer = undefined;
+    this.#ViewerClass = undefined;
     this.#viewer?.disconnect();
   }
 
@@ -119,31 +120,31 @@ export class GuestScreen {
       /** @type {HTMLElement | null | undefined} */ (place.parentElement?.querySelector("button"))?.focus();
     }, { capture: true });
     const address = new URL("terminal/novnc/core/rfb.js", import.meta.url).href;
-    const Viewer = await import(address).then((one) => one.default, () => null);
-    if (open === this) this.#Viewer = Viewer;
-    if (!Viewer) this.ending = wording.notInstalled("screen", `vnc ${this.id}`);
+    const Viewer = await import(address).then((module) => module.default, () => null);
+    if (openScreen === this) this.#ViewerClass = Viewer;
+    if (!Viewer) this.endMessage = wording.notInstalled("screen", `vnc ${this.id}`);
     draw();
   }
 
   /** @param {Detail} instance */
   #connect(instance) {
-    const channel = new Channel(pathOf(instance)), viewer = new this.#Viewer(this.place, channel);
-    let refusal = "";
-    [this.ending, this.#viewer] = ["", viewer];
+    const channel = new Channel(instancePath(instance)), viewer = new this.#ViewerClass(this.place, channel);
+    let securityFailure = "";
+    [this.endMessage, this.#viewer] = ["", viewer];
     Object.assign(viewer, { scaleViewport: true, showDotCursor: true, background: "none" });
     viewer.addEventListener("connect", () => [this.#isLive = true, draw(), viewer.focus()]);
-    viewer.addEventListener("securityfailure", (/** @type {any} */ event) => refusal = event.detail.reason);
+    viewer.addEventListener("securityfailure", (/** @type {any} */ event) => securityFailure = event.detail.reason);
     viewer.addEventListener("disconnect", () => {
-      const { reason, ending } = channel.tunnel;
+      const { reason, endMessage: ending } = channel.tunnel;
       const stopped = `The ${wording.noun} has stopped. Its screen returns when it starts.`;
-      this.ending = refusal || (reason === "" ? stopped : ending) || "The screen has closed.";
+      this.endMessage = securityFailure || (reason === "" ? stopped : ending) || "The screen has closed.";
       [this.#viewer, this.#isLive] = [null, false];
       draw();
     });
   }
 
   #textDialog() {
-    const values = { text: "" }, odd = () => /[^ -~\n\t]/u.exec(values.text)?.[0];
+    const values = { text: "" }, untypable = () => /[^ -~\n\t]/u.exec(values.text)?.[0];
     formDialog("Type text", {
       button: "Type",
       content: () => [
@@ -151,9 +152,9 @@ export class GuestScreen {
           rows: 6,
           maxlength: TEXT_MAX,
         }),
-        odd() && h("p", { role: "alert" }, `That keyboard has no ${odd()}`),
+        untypable() && h("p", { role: "alert" }, `That keyboard has no ${untypable()}`),
       ],
-      isReady: () => values.text !== "" && !odd() && this.#isLive && !this.#isTyping,
+      isReady: () => values.text !== "" && !untypable() && this.#isLive && !this.#isTyping,
       // The dialog closes at once, so that the screen is in sight while the text arrives.
       submit: () => Promise.resolve(void this.#type(values.text)),
     });
@@ -161,15 +162,15 @@ export class GuestScreen {
 
   /** @param {string} characters */
   async #type(characters) {
-    const into = this.#viewer;
+    const viewer = this.#viewer;
     this.#isTyping = true;
     for (const character of characters) {
       // The rest of a password must not reach a guest that has started meanwhile.
-      if (this.#viewer !== into) break;
+      if (this.#viewer !== viewer) break;
       const isShifted = SHIFTED.test(character);
-      if (isShifted) into.sendKey(SHIFT, "ShiftLeft", true);
-      into.sendKey(KEYSYMS.get(character) ?? character.charCodeAt(0), null);
-      if (isShifted) into.sendKey(SHIFT, "ShiftLeft", false);
+      if (isShifted) viewer.sendKey(SHIFT, "ShiftLeft", true);
+      viewer.sendKey(KEYSYMS.get(character) ?? character.charCodeAt(0), null);
+      if (isShifted) viewer.sendKey(SHIFT, "ShiftLeft", false);
       await new Promise((resolve) => setTimeout(resolve, KEY_PAUSE_MS));
     }
     this.#isTyping = false;

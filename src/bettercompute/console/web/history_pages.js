@@ -1,28 +1,29 @@
 // @ts-check
-/** Events and the audit log: the newest first, with their filters in the address. */
-import { customerAddress, customerLink, customerName } from "./customer_names.js";
+/** Events and the audit log: the newest first, with their filters in the URL. */
+import { customerLink, customerName, customerUrl } from "./customer_names.js";
 import { h } from "./dom.js";
-import { address, asked, want } from "./frame.js";
-import { json, log, mark, nodeLink, opened, pages, query, table, time } from "./lists.js";
+import { setUrlParams, urlParam, urlWith } from "./frame.js";
+import { expandable, json, logList, nodeLink, pagedList, stateDot, table, time, withQuery } from "./lists.js";
 import { pageHead, panel } from "./parts.js";
-import { capitalized, inZone } from "./words.js";
-import { parseWall } from "./zone.js";
+import { capitalized, withLocalTimes } from "./words.js";
+import { parseWallClock } from "./zone.js";
 
 /** @param {string} name @param {string} placeholder */
-const filter = (name, placeholder) =>
+const filterBox = (name, placeholder) =>
   h("input", {
     "aria-label": name,
     placeholder,
     spellcheck: "false",
-    value: asked(name),
-    oninput: (/** @type {any} */ event) => want({ [name]: event.target.value }),
+    value: urlParam(name),
+    oninput: (/** @type {any} */ event) => setUrlParams({ [name]: event.target.value }),
   });
 
 const ID = /[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}/.source;
+/** The node id of a machine that has booted the ramdisk. */
 const RAMDISK = /^m-[a-z2-7]{16}$/;
 // The kinds of command that only the workflows of machines, instances and storage pools send.
-const STEP = /^(boot|bmc|deploy|disk|instance|storage)\./;
-const SUCCEEDED = 5;
+const STEP_KINDS = /^(boot|bmc|deploy|disk|instance|storage)\./;
+const COMMAND_STATE_SUCCEEDED = 5;
 
 /** A sentence without the ids of runs and bookings, which its details have. @param {string} text */
 const withoutIds = (text) =>
@@ -38,11 +39,12 @@ function withTitle(text, owner) {
   return text.replace(word, (name) => name === owner ? customerName(owner) : name);
 }
 
-/** Leave out what the workflows do on their way. A failure stays. @param {any[]} events */
+/** Leave out the routine steps of workflows: commands that succeeded, and the comings and goings of ramdisks.
+ * @param {any[]} events */
 export const withoutSteps = (events) =>
   events.filter(({ type, node_id, payload }) =>
     type === "command.finished"
-      ? payload.state !== SUCCEEDED || !STEP.test(payload.kind) && !RAMDISK.test(node_id)
+      ? payload.state !== COMMAND_STATE_SUCCEEDED || !STEP_KINDS.test(payload.kind) && !RAMDISK.test(node_id)
       : !type.startsWith("node.") || !RAMDISK.test(node_id)
   );
 
@@ -52,8 +54,8 @@ const stepsSwitch = () =>
     { class: "check" },
     h("input", {
       type: "checkbox",
-      checked: asked("steps") !== "",
-      onchange: (/** @type {any} */ event) => want({ steps: event.target.checked ? "1" : "" }),
+      checked: urlParam("steps") !== "",
+      onchange: (/** @type {any} */ event) => setUrlParams({ steps: event.target.checked ? "1" : "" }),
     }),
     "Show routine steps",
   );
@@ -63,7 +65,7 @@ const linkTo = (view, id, text) => h("a", { class: "link", href: `/console/${vie
 
 /** @param {any[]} events */
 export const eventLog = (events) =>
-  log(events, ({ id, at, type, text, node_id, payload }) => {
+  logList(events, ({ id, at, type, text, node_id, payload }) => {
     const run = payload.rolloutId ?? payload.batchId;
     const owner = type.startsWith("customer.") ? payload.name : payload.owner;
     const details = () => [
@@ -78,44 +80,44 @@ export const eventLog = (events) =>
       ),
       json(payload),
     ];
-    return { key: id, at, line: opened(id, withTitle(inZone(withoutIds(text)), owner), details) };
+    return { key: id, at, line: expandable(id, withTitle(withLocalTimes(withoutIds(text)), owner), details) };
   });
 
 export function eventsPage() {
-  const node_id = asked("node").trim().toLowerCase();
+  const node_id = urlParam("node").trim().toLowerCase();
   const empty = node_id
     ? `No event is about ${node_id}. Write the node's whole name.`
     : "Nothing has happened yet. Events begin when a node joins.";
   // In a large fleet, new events would push the open one off the page within seconds.
-  const held = document.querySelector("main details[open]") !== null;
+  const isPaused = document.querySelector("main details[open]") !== null;
   return [
     pageHead("Events", {
-      lead: held ? "Paused while an event is open." : "What has happened in the fleet, the newest first.",
-      actions: [stepsSwitch(), filter("node", "Node")],
+      lead: isPaused ? "Paused while an event is open." : "What has happened in the fleet, the newest first.",
+      actions: [stepsSwitch(), filterBox("node", "Node")],
     }),
     panel(
       "",
       {},
-      pages(
-        query("/v1/events", { newest_first: "true", node_id }),
+      pagedList(
+        withQuery("/v1/events", { newest_first: "true", node_id }),
         empty,
-        (all) => eventLog(asked("steps") || node_id ? all : withoutSteps(all)),
-        { held },
+        (all) => eventLog(urlParam("steps") || node_id ? all : withoutSteps(all)),
+        { isPaused },
       ),
     ),
   ];
 }
 
 /** A time in the page's zone. @param {string} name */
-const moment = (name) =>
+const timeFilter = (name) =>
   h(
     "label",
     null,
     `${capitalized(name)} `,
     h("input", {
       type: "datetime-local",
-      value: asked(name),
-      onchange: (/** @type {any} */ event) => want({ [name]: event.target.value, after: "" }),
+      value: urlParam(name),
+      onchange: (/** @type {any} */ event) => setUrlParams({ [name]: event.target.value, after: "" }),
     }),
   );
 
@@ -124,10 +126,10 @@ function targetLink({ target, details }) {
   const id = target.startsWith("instance/") && details?.instance_id;
   if (id) return h("a", { class: "link wraps", href: `/console/instances/${encodeURIComponent(id)}` }, target);
   const [noun] = target.split("/"), name = target.slice(noun.length + 1);
-  if (noun === "customer") return h("a", { class: "link wraps", href: customerAddress(name) }, customerName(name));
-  if (noun === "booking") return h("a", { class: "link", href: query("/console/gpus", { booking: name }) }, noun);
+  if (noun === "customer") return h("a", { class: "link wraps", href: customerUrl(name) }, customerName(name));
+  if (noun === "booking") return h("a", { class: "link", href: withQuery("/console/gpus", { booking: name }) }, noun);
   const page = ["node", "machine"].includes(noun) ? `${noun}s` : ["batch", "rollout"].includes(noun) && "runs";
-  const href = page ? `/console/${page}/${encodeURIComponent(name)}` : address({ target, after: "" });
+  const href = page ? `/console/${page}/${encodeURIComponent(name)}` : urlWith({ target, after: "" });
   return h(
     "a",
     { class: page ? "link wraps" : "", href, title: target },
@@ -135,49 +137,50 @@ function targetLink({ target, details }) {
   );
 }
 
-/** A step has its request's own entry beside it, a ramdisk joins on the way, and the control plane keeps specs. @param {any} entry */
+/** False for routine entries: a step of another request (it has a `purpose`), a spec that the control plane has
+ * written, and anything about a ramdisk. @param {any} entry */
 const isRequest = ({ actor, action, details, target }) =>
   !details?.purpose && !(actor === "better-compute" && action === "spec.set") &&
   !RAMDISK.test(target.replace("node/", ""));
 
 export function auditPage() {
-  const filters = Object.fromEntries(["actor", "action", "target"].map((name) => [name, asked(name).trim()]));
+  const filters = Object.fromEntries(["actor", "action", "target"].map((name) => [name, urlParam(name).trim()]));
   if (/^[^/]+$/.test(filters.target)) filters.target = `node/${filters.target.toLowerCase()}`;
-  for (const name of ["since", "until"]) filters[name] = new Date(parseWall(asked(name))).toJSON() ?? "";
-  const narrowing = (/** @type {string} */ name) => (/** @type {any} */ entry) =>
-    h("a", { href: address({ [name]: entry[name], after: "" }), title: `Only this ${name}` }, entry[name]);
+  for (const name of ["since", "until"]) filters[name] = new Date(parseWallClock(urlParam(name))).toJSON() ?? "";
+  const filterLink = (/** @type {string} */ name) => (/** @type {any} */ entry) =>
+    h("a", { href: urlWith({ [name]: entry[name], after: "" }), title: `Only this ${name}` }, entry[name]);
   return [
     pageHead("Audit", {
       lead: "Who has requested what, the newest first.",
       actions: [
-        filter("actor", "User or token"),
-        filter("action", "Action, e.g. node.lock"),
-        filter("target", "Node, or e.g. instance/web"),
+        filterBox("actor", "User or token"),
+        filterBox("action", "Action, e.g. node.lock"),
+        filterBox("target", "Node, or e.g. instance/web"),
       ],
     }),
-    h("div", { class: "actions" }, moment("since"), moment("until"), stepsSwitch()),
+    h("div", { class: "actions" }, timeFilter("since"), timeFilter("until"), stepsSwitch()),
     panel(
       "",
       {},
-      pages(
-        query("/v1/audit", filters),
+      pagedList(
+        withQuery("/v1/audit", filters),
         "No entry matches. Filters need the whole name, such as node.lock or instance/web.",
         (entries) =>
-          table(asked("steps") || filters.target ? entries : entries.filter(isRequest), "id", {
+          table(urlParam("steps") || filters.target ? entries : entries.filter(isRequest), "id", {
             Time: ({ at }) => time(at, { seconds: true }),
             Request: ({ id, outcome, text, details }) =>
               h(
                 "div",
                 { class: "outcome" },
-                opened(
+                expandable(
                   id,
-                  [outcome !== "done" && mark("failed"), withoutIds(text)],
+                  [outcome !== "done" && stateDot("failed"), withoutIds(text)],
                   () => json({ id, outcome, ...details }),
                 ),
               ),
             Target: targetLink,
-            Actor: narrowing("actor"),
-            Action: narrowing("action"),
+            Actor: filterLink("actor"),
+            Action: filterLink("action"),
           }),
       ),
     ),

@@ -1,12 +1,12 @@
 // @ts-check
 /** Enable a host, disable it, or declare it lost. */
-import { ask } from "./api.js";
-import { field, fields, fold, formDialog } from "./dialog.js";
+import { callApi } from "./api.js";
+import { field, fieldRow, fold, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { fleet } from "./fleet.js";
-import { act, go } from "./frame.js";
-import { bytes, entries, ratio, whole } from "./inputs.js";
-import { closure } from "./instances.js";
+import { guardedButton, navigate } from "./frame.js";
+import { parseBytes, parseInteger, parseRatio, splitList } from "./inputs.js";
+import { closedState } from "./instances.js";
 import { notice } from "./parts.js";
 import { shellLine } from "./run_request.js";
 import { exactSize } from "./words.js";
@@ -15,9 +15,9 @@ export const ADMIN = { needs: "admin" };
 
 /** The buttons under “More” on a node's page. A closed host is enabled from its notice instead.
  * @param {string} id @param {import("./instances.js").Host | undefined} host */
-export const hostActs = (id, host) => [
-  !closure(host) && act(host ? "Capacity settings…" : "Enable…", ADMIN, () => enableDialog(id)),
-  host?.enabled && act("Disable…", { needs: "operator" }, () => disableDialog(id)),
+export const hostActions = (id, host) => [
+  !closedState(host) && guardedButton(host ? "Capacity settings…" : "Enable…", ADMIN, () => enableDialog(id)),
+  host?.enabled && guardedButton("Disable…", { needs: "operator" }, () => disableDialog(id)),
 ];
 
 /** Without an id it asks for the nodes. @param {string} [id] */
@@ -25,12 +25,12 @@ export function enableDialog(id) {
   const only = fleet.nodes.size === 1 ? [...fleet.nodes.keys()][0] : "";
   /** @type {Record<string, string>} */ const values = { nodes: id ?? only };
   const body = () => ({
-    node_ids: entries(values.nodes.toLowerCase()),
-    vcpu_factor: whole(values.vcpu_factor),
-    memory_factor: ratio(values.memory_factor),
-    disk_factor: ratio(values.disk_factor),
-    keep_memory_bytes: bytes(values.keep_memory),
-    keep_disk_bytes: bytes(values.keep_disk),
+    node_ids: splitList(values.nodes.toLowerCase()),
+    vcpu_factor: parseInteger(values.vcpu_factor),
+    memory_factor: parseRatio(values.memory_factor),
+    disk_factor: parseRatio(values.disk_factor),
+    keep_memory_bytes: parseBytes(values.keep_memory),
+    keep_disk_bytes: parseBytes(values.keep_disk),
   });
   formDialog(id ? `Enable ${id}` : "Enable a host", {
     button: "Enable",
@@ -40,18 +40,18 @@ export function enableDialog(id) {
       fold(
         "How much is sold",
         h("p", { class: "quiet" }, "An empty field keeps its current value, or the default on a new host."),
-        fields(
+        fieldRow(
           field("CPU overcommit ratio", values, "vcpu_factor", { placeholder: "4", inputmode: "numeric" }),
           field("Memory overcommit ratio", values, "memory_factor", { placeholder: "1", inputmode: "decimal" }),
           field("Disk overcommit ratio", values, "disk_factor", { placeholder: "1", inputmode: "decimal" }),
         ),
-        fields(
+        fieldRow(
           field("Memory that the host keeps", values, "keep_memory", { placeholder: "4GiB" }),
           field("Disk that the host keeps", values, "keep_disk", { placeholder: "20GiB" }),
         ),
       ),
     ],
-    isReady: () => entries(values.nodes).length > 0,
+    isReady: () => splitList(values.nodes).length > 0,
     command() {
       const { node_ids, vcpu_factor, memory_factor, disk_factor, keep_memory_bytes, keep_disk_bytes } = body();
       const sizes = Object.entries({ "--keep-memory": keep_memory_bytes, "--keep-disk": keep_disk_bytes });
@@ -65,8 +65,8 @@ export function enableDialog(id) {
       ]);
     },
     async submit(key) {
-      const { approval_batch_id } = await ask("/v1/capacity/enable", { method: "POST", body: body(), key });
-      if (approval_batch_id) go("/console/approvals");
+      const { approval_batch_id } = await callApi("/v1/capacity/enable", { method: "POST", body: body(), key });
+      if (approval_batch_id) navigate("/console/approvals");
     },
   });
 }
@@ -77,7 +77,7 @@ export const disableDialog = (id) =>
     button: "Disable",
     content: () => h("p", null, "No new VMs or bookings are placed on it. The existing ones keep running."),
     command: () => shellLine(["better-compute", "capacity", "disable", id]),
-    submit: (key) => ask("/v1/capacity/disable", { method: "POST", body: { node_ids: [id] }, key }),
+    submit: (key) => callApi("/v1/capacity/disable", { method: "POST", body: { node_ids: [id] }, key }),
   });
 
 /** @param {string} id */
@@ -115,6 +115,6 @@ function giveUpDialog(id, title, button, effect) {
     isReady: () => values.why.trim() !== "" && values.typed.trim().toLowerCase() === id,
     destroys: () => true,
     command: () => shellLine(["better-compute", "capacity", "lost", id, "--why", values.why.trim()]),
-    submit: (key) => ask(`/v1/capacity/${id}/lost`, { method: "POST", body: { why: values.why.trim() }, key }),
+    submit: (key) => callApi(`/v1/capacity/${id}/lost`, { method: "POST", body: { why: values.why.trim() }, key }),
   });
 }

@@ -7,7 +7,7 @@
 /** `find`: the text that narrows the view to its hosts.
  * @typedef {{name: string, find: string, hosts: Host[], total: number, used: number}} Column */
 /** @typedef {{name: string, columns: Column[]}} Group */
-/** `top` is in pixels from the column's foot.
+/** A band of a column, for one instance or several small ones. `top` is in pixels from the column's foot.
  * @typedef {{top: number, kind: "usual" | "found" | "broken", instances: Instance[]}} Slab */
 
 const HOSTS_MAX = 300;
@@ -58,10 +58,10 @@ export function groupsOf(hosts, measure, siteOf) {
 
 const rackName = (/** @type {string} */ rack) => /^\d/.test(rack) ? `rack ${rack}` : rack;
 
-/** The width of a column, and the height of the highest. A few columns are wide enough for their names. Many take
- * several rows, and get narrower than usual only where those would not fit.
+/** The width of a column, and the height of the tallest. Columns are wider than usual only if all fit into one row,
+ * and narrower only if their rows would otherwise be too low.
  * @param {Group[]} groups @param {{width: number, height: number}} place */
-export function fitted(groups, place) {
+export function columnSize(groups, place) {
   /** @param {number} width */
   function rows(width) {
     let count = 1, left = place.width;
@@ -74,29 +74,31 @@ export function fitted(groups, place) {
     return count;
   }
   const height = (/** @type {number} */ width) => Math.floor(place.height / rows(width)) - NAME_PX;
-  const width = WIDTHS_PX.find((one) => one > USUAL_WIDTH_PX ? rows(one) === 1 : height(one) >= HEIGHT_MIN_PX) ??
-    Math.min(...WIDTHS_PX);
+  /** @param {number} width */
+  const fits = (width) => width > USUAL_WIDTH_PX ? rows(width) === 1 : height(width) >= HEIGHT_MIN_PX;
+  const width = WIDTHS_PX.find(fits) ?? Math.min(...WIDTHS_PX);
   return { width, height: Math.max(HEIGHT_MIN_PX, Math.min(HEIGHT_MAX_PX, height(width))) };
 }
 
 /** Stack instances to the height of what is sold. Those too thin to see share a slab with others of their kind, and
  * what is found or broken is never too thin.
- * @param {Instance[]} guests @param {Measure} measure @param {number} height_px @param {(one: Instance) => Slab["kind"]} kindOf */
-export function slabsOf(guests, measure, height_px, kindOf) {
-  const byKind = Map.groupBy(guests, kindOf), sum = guests.reduce((sum, one) => sum + one[measure], 0);
+ * @param {Instance[]} vms @param {Measure} measure @param {number} height_px
+ * @param {(vm: Instance) => Slab["kind"]} kindOf */
+export function slabsOf(vms, measure, height_px, kindOf) {
+  const byKind = Map.groupBy(vms, kindOf), sum = vms.reduce((sum, vm) => sum + vm[measure], 0);
   /** @type {Slab[]} */ const slabs = [];
   let top = 0, stacked = 0;
   for (const kind of /** @type {const} */ (["found", "usual", "broken"])) {
     const ofKind = byKind.get(kind) ?? [];
-    /** @type {Instance[]} */ let waiting = [];
-    ofKind.forEach((one, index) => {
-      waiting.push(one);
-      stacked += one[measure];
+    /** @type {Instance[]} */ let unplaced = [];
+    ofKind.forEach((vm, index) => {
+      unplaced.push(vm);
+      stacked += vm[measure];
       const reached = Math.round(height_px * stacked / sum);
       if (reached - top < SLAB_MIN_PX && index < ofKind.length - 1) return;
       top = Math.max(reached, top + (kind === "usual" && slabs.length ? 0 : SLAB_MIN_PX));
-      slabs.push({ top, kind, instances: waiting });
-      waiting = [];
+      slabs.push({ top, kind, instances: unplaced });
+      unplaced = [];
     });
   }
   return slabs;

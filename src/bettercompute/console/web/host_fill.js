@@ -3,41 +3,42 @@
 import { customerName } from "./customer_names.js";
 import { h } from "./dom.js";
 import { fleet } from "./fleet.js";
-import { address, asked, draw } from "./frame.js";
-import { fitted, groupsOf, NAMED_FROM_PX, slabsOf } from "./host_columns.js";
+import { draw, urlParam, urlWith } from "./frame.js";
+import { columnSize, groupsOf, NAMED_FROM_PX, slabsOf } from "./host_columns.js";
 import { statusesOf } from "./instance_status.js";
-import { BROKEN, closure, guestsOf, hosts, instances } from "./instances.js";
+import { BROKEN, closedState, hosts, instances, instancesOn } from "./instances.js";
 import { panel, switcher } from "./parts.js";
 import { capitalized, clock, counted, listed, number, size } from "./words.js";
 
 /** @typedef {import("./host_columns.js").Column} Column */
 /** @typedef {import("./host_columns.js").Measure} Measure */
 /** @typedef {import("./instances.js").Instance} Instance */
-/** What a create that is being typed would do: where it goes, and which hosts a reason against it is about.
+/** The VM of the open create form: its host and its size. `lit`: the hosts to highlight, because the user points at
+ * the reason why they cannot take it.
  * @typedef {{node_id: string | null, sizes: import("./instances.js").Sizes, lit: Set<string> | null}} Proposal */
-/** `text`: what `found` was made from. `pick`: what a click on a column does.
- * @typedef {{text: string, found: Set<Instance> | null, proposal: Proposal | null, pick: (column: Column) => void}} Wish */
+/** `text`: the search that has matched `found`. `pick`: what a click on a column does.
+ * @typedef {{text: string, found: Set<Instance> | null, proposal: Proposal | null, pick: (column: Column) => void}} FillProps */
 
 /** @type {Record<string, Measure>} */
 const MEASURES = { memory: "memory_bytes", disk: "disk_bytes", vCPUs: "vcpus" };
 const CAPTION_NAMES_MAX = 2, HEIGHT_SHARE = 0.26, PROPOSAL_MIN_PX = 6, NAME_MIN_PX = 14, NODE_HEIGHT_PX = 132;
 
-/** The measure that the address names. */
-export function measured() {
-  const name = Object.keys(MEASURES).find((one) => one.toLowerCase() === asked("show")) ?? "memory";
+/** The measure that the URL names. */
+export function chosenMeasure() {
+  const name = Object.keys(MEASURES).find((key) => key.toLowerCase() === urlParam("show")) ?? "memory";
   return { name, measure: MEASURES[name] };
 }
 
 /** @param {number} free @param {number} total @param {Measure} measure */
-export const freeOf = (free, total, measure) =>
+export const freeText = (free, total, measure) =>
   measure === "vcpus" ? `${number(free)} of ${counted(total, "vCPU")} free` : `${size(free)} of ${size(total)} free`;
 
 /** What is laid out once for each change, and not for each drawing. @type {ReturnType<typeof layout> | null} */
-let drawn = null;
-let place_px = 0;
+let lastLayout = null;
+let width_px = 0;
 const observer = new ResizeObserver(([{ contentRect }]) => {
-  if (!contentRect.width || contentRect.width === place_px) return;
-  place_px = contentRect.width;
+  if (!contentRect.width || contentRect.width === width_px) return;
+  width_px = contentRect.width;
   requestAnimationFrame(draw);
 });
 /** The column, by its `find`, and the height in it that the pointer or the keyboard is at. */
@@ -45,34 +46,34 @@ let pointed = { find: "", at_px: -1 };
 
 /** @param {string} key @param {import("./instances.js").Host[]} shown @param {Set<Instance> | null} found */
 function layout(key, shown, found) {
-  const { measure } = measured(),
+  const { measure } = chosenMeasure(),
     groups = groupsOf(shown, measure, (host) => fleet.nodes.get(host.node_id)?.site ?? "");
-  const { width, height } = fitted(groups, { width: place_px || innerWidth, height: innerHeight * HEIGHT_SHARE });
+  const { width, height } = columnSize(groups, { width: width_px || innerWidth, height: innerHeight * HEIGHT_SHARE });
   const columns = groups.flatMap((group) => group.columns);
   const scale = height / Math.max(1, ...columns.map(({ total }) => total));
-  const fills = new Map(columns.map((column) => [column, filled(column, measure, scale, found)]));
+  const fills = new Map(columns.map((column) => [column, columnFill(column, measure, scale, found)]));
   return { key, groups, width, height, scale, fills };
 }
 
 /** A column's slabs are its background, so that 300 hosts with 10,000 instances are 300 elements.
  * @param {Column} column @param {Measure} measure @param {number} scale @param {Set<Instance> | null} found */
-function filled(column, measure, scale, found) {
-  const guests = column.hosts.flatMap(({ node_id }) => guestsOf(node_id));
-  const kindOf = (/** @type {Instance} */ one) =>
-    BROKEN.has(one.state) ? "broken" : found?.has(one) ? "found" : "usual";
-  const slabs = slabsOf(guests, measure, Math.min(column.used, column.total) * scale, kindOf);
+function columnFill(column, measure, scale, found) {
+  const vms = column.hosts.flatMap(({ node_id }) => instancesOn(node_id));
+  const kindOf = (/** @type {Instance} */ vm) => BROKEN.has(vm.state) ? "broken" : found?.has(vm) ? "found" : "usual";
+  const slabs = slabsOf(vms, measure, Math.min(column.used, column.total) * scale, kindOf);
   const top = slabs.at(-1)?.top ?? 0, height = Math.max(Math.round(column.total * scale), top, PROPOSAL_MIN_PX);
   // In a rack's column the lines between slabs would tell nothing.
   const line = column.hosts.length > 1 ? 0 : 1;
   const stops = slabs.map(({ top, kind }) => `var(--slab-${kind}) 0 ${top - line}px, transparent 0 ${top}px`);
   const backgroundImage = slabs.length ? `linear-gradient(to top, ${stops.join()}, transparent 0)` : "none";
-  return { slabs, top, count: guests.length, style: { height: `${height}px`, backgroundImage } };
+  return { slabs, top, count: vms.length, style: { height: `${height}px`, backgroundImage } };
 }
 
-/** @param {import("./instances.js").Host[]} shown @param {Wish} wish */
-export function hostFill(shown, wish) {
-  const key = [instances.version, hosts.version, fleet.version, asked("show"), place_px, innerHeight, wish.text].join();
-  const picture = drawn = drawn?.key === key ? drawn : layout(key, shown, wish.found);
+/** @param {import("./instances.js").Host[]} shown @param {FillProps} props */
+export function hostCapacityPanel(shown, props) {
+  const key = [instances.version, hosts.version, fleet.version, urlParam("show"), width_px, innerHeight, props.text]
+    .join();
+  const picture = lastLayout = lastLayout?.key === key ? lastLayout : layout(key, shown, props.found);
   const columns = [...picture.fills.keys()], current = columns.find(({ find }) => find === pointed.find);
   const isNamed = picture.width >= NAMED_FROM_PX;
   /** @param {Column} column */
@@ -80,13 +81,13 @@ export function hostFill(shown, wish) {
     h(
       "div",
       { key: column.find, style: { width: `${picture.width}px` } },
-      button(column, picture, wish, column === (current ?? columns[0])),
+      columnButton(column, picture, props, column === (current ?? columns[0])),
       isNamed && h("span", { "aria-hidden": "true" }, column.name),
     );
   const options = Object.keys(MEASURES).map((name) => ({
     name: name === "vCPUs" ? name : capitalized(name),
-    href: address({ show: name.toLowerCase() }),
-    isCurrent: name === measured().name,
+    href: urlWith({ show: name.toLowerCase() }),
+    isCurrent: name === chosenMeasure().name,
   }));
   return panel(
     "Host capacity",
@@ -97,7 +98,7 @@ export function hostFill(shown, wish) {
     h(
       "div",
       {
-        class: wish.found ? "racks fill filtered" : "racks fill",
+        class: props.found ? "racks fill filtered" : "racks fill",
         role: "toolbar",
         "aria-label": "hosts",
         onkeydown: moveFocus,
@@ -116,9 +117,10 @@ function observe(element) {
   observer.observe(element);
 }
 
-/** @param {Column} column @param {ReturnType<typeof layout>} picture @param {Wish} wish @param {boolean} isTabStop */
-function button(column, picture, { proposal, pick }, isTabStop) {
-  const { top, style, slabs } = /** @type {ReturnType<typeof filled>} */ (picture.fills.get(column));
+/** @param {Column} column @param {ReturnType<typeof layout>} picture @param {FillProps} props
+ * @param {boolean} isTabStop */
+function columnButton(column, picture, { proposal, pick }, isTabStop) {
+  const { top, style, slabs } = /** @type {ReturnType<typeof columnFill>} */ (picture.fills.get(column));
   const some = (/** @type {(host: import("./instances.js").Host) => unknown} */ test) => column.hosts.some(test);
   const isLit = some(({ node_id }) => proposal?.lit?.has(node_id));
   const classes = [
@@ -132,7 +134,7 @@ function button(column, picture, { proposal, pick }, isTabStop) {
     pointed = { find, at_px };
     draw();
   };
-  const height = proposal && Math.max(PROPOSAL_MIN_PX, proposal.sizes[measured().measure] * picture.scale);
+  const height = proposal && Math.max(PROPOSAL_MIN_PX, proposal.sizes[chosenMeasure().measure] * picture.scale);
   return h(
     "button",
     {
@@ -155,7 +157,8 @@ function button(column, picture, { proposal, pick }, isTabStop) {
 
 /** The name of a slab that is one instance and has room for it. The style sheet draws it, because it is part of the
  * picture, and not the label of the host's button.
- * @param {import("./host_columns.js").Slab} slab @param {number} index @param {import("./host_columns.js").Slab[]} slabs */
+ * @param {import("./host_columns.js").Slab} slab @param {number} index
+ * @param {import("./host_columns.js").Slab[]} slabs */
 function slabName({ top, kind, instances }, index, slabs) {
   const height = top - (slabs[index - 1]?.top ?? 0), style = { bottom: `${top - height}px`, lineHeight: `${height}px` };
   return instances.length === 1 && height >= NAME_MIN_PX &&
@@ -169,37 +172,40 @@ function moveFocus(event) {
   event.preventDefault();
   event.stopPropagation();
   const all = [.../** @type {Element} */ (event.currentTarget).querySelectorAll("button")];
-  all[Math.max(0, Math.min(all.length - 1, all.findIndex((one) => one === event.target) + by))].focus();
+  all[Math.max(0, Math.min(all.length - 1, all.findIndex((column) => column === event.target) + by))].focus();
 }
 
 /** @param {number} hostCount @param {number} columnCount */
 function explanation(hostCount, columnCount) {
   const each = hostCount > columnCount ? "rack" : "host";
-  return `${counted(hostCount, "host")}. Each column is one ${each}'s ${measured().name}, and the filled part is sold.`;
+  return `${
+    counted(hostCount, "host")
+  }. Each column is one ${each}'s ${chosenMeasure().name}, and the filled part is sold.`;
 }
 
 /** @param {Column} column @param {ReturnType<typeof layout>} picture */
 function summary(column, picture) {
-  const { name, total, used, hosts } = column, { measure } = measured(), [host] = hosts;
+  const { name, total, used, hosts } = column, { measure } = chosenMeasure(), [host] = hosts;
   const away = hosts.filter(({ away_since }) => away_since).length;
   return `${name}: ` + [
     hosts.length > 1 && counted(hosts.length, "host"),
     counted(picture.fills.get(column)?.count ?? 0, "instance"),
-    freeOf(total - used, total, measure),
-    hosts.length > 1 ? away && `${number(away)} offline` : hindrance(host),
+    freeText(total - used, total, measure),
+    hosts.length > 1 ? away && `${number(away)} offline` : whyClosed(host),
   ].filter(Boolean).join(", ");
 }
 
 /** Why a host takes no instance, or "". @param {import("./instances.js").Host} host */
-const hindrance = (host) => host.away_since ? `offline since ${clock(host.away_since)}` : closure(host) || host.reason;
+const whyClosed = (host) =>
+  host.away_since ? `offline since ${clock(host.away_since)}` : closedState(host) || host.reason;
 
 /** @param {Column} column @param {ReturnType<typeof layout>} picture */
 function caption(column, picture) {
   const slab = pointed.at_px < 0 ? null : picture.fills.get(column)?.slabs.find(({ top }) => top >= pointed.at_px);
-  const names = slab?.instances.map((one, index) => {
+  const names = slab?.instances.map((vm, index) => {
     if (index >= CAPTION_NAMES_MAX) return "";
-    const statuses = statusesOf(one).filter(({ tone }) => tone !== "good").map(({ text }) => text.toLowerCase());
-    return (one.title || one.name) + (one.owner && ` of ${customerName(one.owner)}`) +
+    const statuses = statusesOf(vm).filter(({ tone }) => tone !== "good").map(({ text }) => text.toLowerCase());
+    return (vm.title || vm.name) + (vm.owner && ` of ${customerName(vm.owner)}`) +
       (statuses.length ? ` (${statuses.join(", ")})` : "");
   });
   return [summary(column, picture), names && [" · ", h("b", null, listed(names, CAPTION_NAMES_MAX))]];
@@ -208,7 +214,7 @@ function caption(column, picture) {
 /** One host's column, for its page. @param {import("./instances.js").Host} host */
 export function hostColumn(host) {
   const [{ columns: [column] }] = groupsOf([host], "memory_bytes", () => "");
-  const { style } = filled(column, "memory_bytes", NODE_HEIGHT_PX / Math.max(1, column.total), null);
+  const { style } = columnFill(column, "memory_bytes", NODE_HEIGHT_PX / Math.max(1, column.total), null);
   return h("div", {
     class: host.away_since ? "column away" : "column",
     role: "img",

@@ -1,12 +1,12 @@
 // @ts-check
 /** The dialogs that recover all VMs of a dead host, and delete their old copies. Each VM is a request of its own. */
-import { ask, Failure } from "./api.js";
+import { callApi, Failure } from "./api.js";
 import { customerName } from "./customer_names.js";
 import { checkbox, closeDialog, field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { draw } from "./frame.js";
-import { pathOf } from "./instance_dialog.js";
-import { opened, quiet, withCode } from "./lists.js";
+import { instancePath } from "./instance_dialog.js";
+import { expandable, quiet, withCode } from "./lists.js";
 import { badge, notice } from "./parts.js";
 import { Preview } from "./preview.js";
 import { capitalized, clock, counted, listed } from "./words.js";
@@ -31,12 +31,12 @@ const outcomeOf = (request) =>
 
 /** Send a request for each VM that has no answer in `outcomes` yet. Throws if one is refused.
  * @param {Detail[]} vms @param {Map<Detail, Outcome>} outcomes @param {(vm: Detail) => Promise<any>} send */
-async function forEach(vms, outcomes, send) {
-  for (const vm of vms.filter((one) => !outcomes.get(one)?.answer)) {
+async function sendForEachVm(vms, outcomes, send) {
+  for (const vm of vms.filter((candidate) => !outcomes.get(candidate)?.answer)) {
     outcomes.set(vm, await outcomeOf(send(vm)));
     draw();
   }
-  const refused = vms.filter((one) => outcomes.get(one)?.problem);
+  const refused = vms.filter((candidate) => outcomes.get(candidate)?.problem);
   if (refused.length) throw new Error(`This has not worked for ${listed(refused.map(titleOf))}.`);
 }
 
@@ -46,7 +46,7 @@ export function recoverDialog({ node_id, away_since }, vms) {
   /** @type {Map<Detail, Outcome>} */ const results = new Map();
   /** @type {Map<Detail, boolean>} */ const ticks = new Map();
   /** @param {Detail} vm @param {object} body @param {string} [key] */
-  const repair = (vm, body, key) => ask(`${pathOf(vm)}/repair`, { method: "POST", body, key });
+  const repair = (vm, body, key) => callApi(`${instancePath(vm)}/repair`, { method: "POST", body, key });
   const plans = new Preview(body, async (asked) => {
     /** @type {Map<Detail, Outcome>} */ const found = new Map();
     for (const vm of vms) found.set(vm, await outcomeOf(repair(vm, { ...asked, dry_run: true })));
@@ -92,7 +92,7 @@ export function recoverDialog({ node_id, away_since }, vms) {
     destroys: () => true,
     submit(key) {
       const asked = body();
-      return forEach(vms.filter(isTicked), results, (vm) => repair(vm, asked, `${key}-${vm.instance_id}`));
+      return sendForEachVm(vms.filter(isTicked), results, (vm) => repair(vm, asked, `${key}-${vm.instance_id}`));
     },
   });
 }
@@ -109,7 +109,7 @@ const planView = (vm, { node_id, image, backup_at, keeps_address, loses, warning
     ),
     h("p", null, keeps_address ? "It keeps its IP address." : "It gets a new IP address."),
     warnings.map((/** @type {string} */ text) => notice("warn", h("p", null, withCode(capitalized(text))))),
-    loses.length > 0 && opened(
+    loses.length > 0 && expandable(
       `losses of ${vm.instance_id}`,
       "What is lost",
       () => h("ul", null, loses.map((/** @type {string} */ text) => h("li", null, withCode(text)))),
@@ -134,6 +134,6 @@ export function deleteCopiesDialog(node_id, copies) {
     ],
     isReady: () => values.typed.trim().toLowerCase() === node_id,
     destroys: () => true,
-    submit: () => forEach(copies, results, (vm) => ask(pathOf(vm), { method: "DELETE" })),
+    submit: () => sendForEachVm(copies, results, (vm) => callApi(instancePath(vm), { method: "DELETE" })),
   });
 }

@@ -1,12 +1,12 @@
 // @ts-check
 /** What a provider makes of its images: a template from a backup, and a price for a licence. */
-import { ask } from "./api.js";
+import { callApi } from "./api.js";
 import { customerName } from "./customer_names.js";
-import { checkbox, choice, field, fields, formDialog } from "./dialog.js";
+import { checkbox, choice, field, fieldRow, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { go, offer } from "./frame.js";
-import { entries } from "./inputs.js";
-import { filled } from "./instance_dialog.js";
+import { buttonIfAllowed, navigate } from "./frame.js";
+import { splitList } from "./inputs.js";
+import { nonEmpty } from "./instance_dialog.js";
 import { readPrices } from "./licences.js";
 import { quiet } from "./lists.js";
 import { shellLine } from "./run_request.js";
@@ -16,7 +16,7 @@ import { shellLine } from "./run_request.js";
 /** Only a full backup can become one. @param {Image} image */
 export const templateButton = (image) =>
   image.backup_of && image.backup && !image.backup.incremental &&
-  offer("Make a template…", { needs: "operator", whole: true }, () => templateDialog(image));
+  buttonIfAllowed("Make a template…", { needs: "operator", unscoped: true }, () => templateDialog(image));
 
 /** @param {Image} backup */
 function templateDialog(backup) {
@@ -28,17 +28,17 @@ function templateDialog(backup) {
     cloud_init: "",
     agreed: false,
   };
-  const leavesCustomer = () => backup.owner !== "" && values.owner.trim() !== backup.owner;
+  const changesOwner = () => backup.owner !== "" && values.owner.trim() !== backup.owner;
   /** @returns {Record<string, any>} */
   const body = () => ({
-    ...filled({
+    ...nonEmpty({
       name: values.name,
       title: values.title,
-      from_customer: leavesCustomer() && values.agreed && backup.owner,
+      from_customer: changesOwner() && values.agreed && backup.owner,
     }),
     owner: values.owner.trim(),
     // An empty list would drop the licences of the backup.
-    licences: values.licences.trim() ? entries(values.licences) : undefined,
+    licences: values.licences.trim() ? splitList(values.licences) : undefined,
     ...values.cloud_init && { cloud_init: values.cloud_init === "yes" },
   });
   formDialog(`Make a template of ${backup.name}`, {
@@ -55,11 +55,11 @@ function templateDialog(backup) {
         null,
         `The template replaces the backup, so ${backup.backup_of_name ?? "its VM"} can no longer be restored from it.`,
       ),
-      fields(
+      fieldRow(
         field("Name", values, "name", { required: true, placeholder: "e.g. windows-2025" }),
         field("Title", values, "title", { placeholder: "e.g. Windows Server 2025" }),
       ),
-      fields(
+      fieldRow(
         field("Only for the customer", values, "owner", { placeholder: "Everybody" }),
         field("Further licences to bill", values, "licences", { placeholder: "e.g. windows" }),
       ),
@@ -69,22 +69,22 @@ function templateDialog(backup) {
         { value: "yes", text: "Yes" },
         { value: "no", text: "No" },
       ]),
-      leavesCustomer() &&
+      changesOwner() &&
       checkbox(`Give the data of ${customerName(backup.owner)} to others. This needs an admin.`, values, "agreed"),
     ],
-    isReady: () => values.name.trim() !== "" && (!leavesCustomer() || values.agreed),
+    isReady: () => values.name.trim() !== "" && (!changesOwner() || values.agreed),
     command() {
       const { name, licences = [], cloud_init, ...texts } = body();
       return shellLine([
         ...["better-compute", "images", "publish", backup.name, "--name", name ?? "NAME"],
         ...Object.entries(texts).flatMap(([option, text]) => text ? [`--${option.replace("_", "-")}`, text] : []),
-        ...licences.flatMap((/** @type {string} */ one) => ["--licence", one]),
+        ...licences.flatMap((/** @type {string} */ licence) => ["--licence", licence]),
         ...cloud_init === undefined ? [] : [cloud_init ? "--cloud-init" : "--no-cloud-init"],
       ]);
     },
     async submit(key) {
-      await ask(`/v1/images/${backup.name}/publish`, { method: "POST", body: body(), key });
-      go("/console/images");
+      await callApi(`/v1/images/${backup.name}/publish`, { method: "POST", body: body(), key });
+      navigate("/console/images");
     },
   });
 }
@@ -92,7 +92,7 @@ function templateDialog(backup) {
 /** @param {Image} image */
 export const priceButton = ({ licences, backup_of }) =>
   licences.length > 0 && !backup_of && readPrices().value &&
-  offer("Price…", { needs: "admin", whole: true }, () => priceDialog(licences, readPrices().value));
+  buttonIfAllowed("Price…", { needs: "admin", unscoped: true }, () => priceDialog(licences, readPrices().value));
 
 /** @param {string[]} names @param {{currency: string, licences: Record<string, string>}} prices */
 function priceDialog(names, { currency, licences }) {
@@ -101,7 +101,7 @@ function priceDialog(names, { currency, licences }) {
   formDialog(`Price of ${names.join(" and ")}`, {
     button: "Save",
     content: () => [
-      fields(
+      fieldRow(
         names.map((name) =>
           field(`${name}, ${currency} a month`, values, name, { inputmode: "decimal", placeholder: "Free" })
         ),
@@ -115,6 +115,6 @@ function priceDialog(names, { currency, licences }) {
         "set",
         ...typed().flatMap(([name, price]) => ["--licence", `${name}=${price ?? "none"}`]),
       ]),
-    submit: () => ask("/v1/prices", { method: "PATCH", body: { licences: Object.fromEntries(typed()) } }),
+    submit: () => callApi("/v1/prices", { method: "PATCH", body: { licences: Object.fromEntries(typed()) } }),
   });
 }

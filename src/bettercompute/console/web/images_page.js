@@ -1,20 +1,20 @@
 // @ts-check
 /** The images, ISO files and templates that instances and machines start from, and the backups. */
-import { ask, read } from "./api.js";
+import { callApi, read } from "./api.js";
 import { copyable } from "./copy.js";
 import { customerLink } from "./customer_names.js";
-import { checkbox, choice, closeButton, closeDialog, field, fields, formDialog, openDialog } from "./dialog.js";
+import { checkbox, choice, closeButton, closeDialog, field, fieldRow, formDialog, openDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { mainOffer, offer, refusal } from "./frame.js";
+import { buttonIfAllowed, isAllowed, mainButtonIfAllowed } from "./frame.js";
 import { priceButton, templateButton } from "./image_offers.js";
-import { entries } from "./inputs.js";
+import { splitList } from "./inputs.js";
 import { licenceList } from "./licences.js";
-import { missing, pages, quiet, table, tabs, time, withCode } from "./lists.js";
+import { loadingOrError, pagedList, quiet, table, tabs, time, withCode } from "./lists.js";
 import { pageHead, panel } from "./parts.js";
 import { shellLine } from "./run_request.js";
 import { size } from "./words.js";
 
-const OPERATOR = { needs: "operator", whole: true };
+const OPERATOR = { needs: "operator", unscoped: true };
 
 const FIRST_PAGE = "/v1/images?kind=all&backups=false&limit=100";
 
@@ -22,7 +22,7 @@ const FIRST_PAGE = "/v1/images?kind=all&backups=false&limit=100";
 const ticked = {};
 
 export const imagesPage = () => [
-  pageHead("Images", { actions: mainOffer("Add an image…", OPERATOR, addImageDialog) }),
+  pageHead("Images", { actions: mainButtonIfAllowed("Add an image…", OPERATOR, addImageDialog) }),
   tabs({ Images: imagesTab, Backups: backupsTab }),
 ];
 
@@ -33,27 +33,27 @@ const backupsTab = () =>
   panel(
     "",
     {},
-    pages("/v1/images?backups=true&limit=100", "No backups yet.", (backups) =>
+    pagedList("/v1/images?backups=true&limit=100", "No backups yet.", (backups) =>
       table(backups, "name", {
         Backup: nameOf,
-        VM: (one) =>
+        VM: (backup) =>
           h(
             "a",
-            { class: "link wraps", href: `/console/instances/${one.backup_of}?tab=backups` },
-            one.backup_of_title || one.backup_of_name || "Deleted VM",
+            { class: "link wraps", href: `/console/instances/${backup.backup_of}?tab=backups` },
+            backup.backup_of_title || backup.backup_of_name || "Deleted VM",
           ),
         ...licenceColumn(backups),
         Customer: ({ owner }) => customerLink(owner),
         "Disk size": ({ disk_bytes }) => disk_bytes && size(disk_bytes),
         Created: ({ created_at }) => time(created_at),
-        "": acts,
+        "": rowActions,
       })),
   );
 
 const imagesTab = () =>
-  !refusal(OPERATOR) && read(FIRST_PAGE).value?.items.length === 0
+  isAllowed(OPERATOR) && read(FIRST_PAGE).value?.items.length === 0
     ? panel("Start from the catalog", { lead: "No images yet." }, catalogView())
-    : panel("", {}, pages(FIRST_PAGE, "No images yet.", imageTable));
+    : panel("", {}, pagedList(FIRST_PAGE, "No images yet.", imageTable));
 
 /** @param {any[]} images */
 const imageTable = (images) =>
@@ -65,24 +65,25 @@ const imageTable = (images) =>
     "Disk size": ({ disk_bytes }) => disk_bytes && size(disk_bytes),
     Updated: ({ created_at }) => time(created_at),
     Source: ({ url, source, template }) => [
-      origin(template ? null : source?.url ?? url),
+      originView(template ? null : source?.url ?? url),
       quiet(template || hasCopy(url) ? "Copy in backup storage" : "No copy kept"),
     ],
-    "": acts,
+    "": rowActions,
   });
 
 /** @param {any[]} images */
 const licenceColumn = (images) =>
-  images.some(({ licences }) => licences.length) && { Licences: (/** @type {any} */ one) => licenceList(one.licences) };
+  images.some(({ licences }) => licences.length) &&
+  { Licences: (/** @type {any} */ image) => licenceList(image.licences) };
 
 /** @param {any} image */
-const acts = (image) =>
+const rowActions = (image) =>
   h(
     "div",
     { class: "acts" },
     templateButton(image),
     priceButton(image),
-    offer("Remove…", image.format === "ramdisk" ? { needs: "admin" } : OPERATOR, () => removeDialog(image)),
+    buttonIfAllowed("Remove…", image.format === "ramdisk" ? { needs: "admin" } : OPERATOR, () => removeDialog(image)),
   );
 
 /** @param {import("./instance_media.js").Image} image */
@@ -96,18 +97,20 @@ function kindOf({ format, firmware, template, os }) {
 const hasCopy = (url) => url.startsWith("image:");
 
 /** A whole URL would squeeze the other columns. @param {string | null} url null for a template */
-const origin = (url) => h("span", { title: url }, !url ? "A backup" : hasCopy(url) ? "An upload" : url.split("/")[2]);
+const originView = (url) =>
+  h("span", { title: url }, !url ? "A backup" : hasCopy(url) ? "An upload" : url.split("/")[2]);
 
 /** The control plane fetches no publisher's URL, so the choice becomes a command for the provider's own computer. */
 function catalogView() {
   const catalog = read("/console/image-catalog.json", Infinity), stores = read("/v1/stores"), images = read(FIRST_PAGE);
-  if (!catalog.value) return missing(catalog);
-  if (!stores.value) return missing(stores);
+  if (!catalog.value) return loadingOrError(catalog);
+  if (!stores.value) return loadingOrError(stores);
   /** @type {{name: string, title: string, x86_level: number}[]} */
   const offered = catalog.value.filter((/** @type {any} */ { name }) =>
     !images.value?.items.some((/** @type {any} */ image) => image.name === name)
   );
   const names = offered.map(({ name }) => name).filter((name) => ticked[name]);
+  // An HTTP store with a shared password cannot hold the copy of an image.
   const canCopy = stores.value.items.some((/** @type {any} */ store) => store.kind !== "http" || !store.login);
   return h(
     "div",
@@ -167,7 +170,7 @@ function addUrlDialog() {
     firmware: values.os ? "uefi" : values.firmware,
     // A replacement keeps what is left out.
     os: values.os || undefined,
-    licences: values.licences.trim() ? entries(values.licences) : undefined,
+    licences: values.licences.trim() ? splitList(values.licences) : undefined,
     owner: values.owner.trim(),
   });
   formDialog("Add an image by URL", {
@@ -190,7 +193,7 @@ function addUrlDialog() {
           "Where only a SHA-512 is published, run `sha256sum` on the file, or use `Copy as command`, which finds the hash.",
         ),
       ),
-      fields(
+      fieldRow(
         choice("Format", values, "format", ["qcow2", "raw", { value: "iso", text: "ISO" }]),
         choice("Operating system", values, "os", [{ value: "", text: "Linux or other" }, {
           value: "windows",
@@ -199,7 +202,7 @@ function addUrlDialog() {
         !values.os &&
           choice("Firmware", values, "firmware", [{ value: "bios", text: "BIOS" }, { value: "uefi", text: "UEFI" }]),
       ),
-      fields(
+      fieldRow(
         field("Licences to bill", values, "licences", { placeholder: "None, or e.g. windows" }),
         field("Only for the customer", values, "owner", { placeholder: "Everybody" }),
       ),
@@ -208,11 +211,11 @@ function addUrlDialog() {
     isReady: () => Boolean(body().name && body().url && body().sha256),
     command() {
       const { name, replace, licences = [], ...options } = body();
-      const given = [...Object.entries(options), ...licences.map((one) => ["licence", one])]
+      const given = [...Object.entries(options), ...licences.map((licence) => ["licence", licence])]
         .flatMap(([option, value]) => value ? [`--${option}`, value] : []);
       return shellLine(["better-compute", "images", "add", name || "NAME", ...given, ...replace ? ["--replace"] : []]);
     },
-    submit: (key) => ask("/v1/images", { method: "POST", body: body(), key }),
+    submit: (key) => callApi("/v1/images", { method: "POST", body: body(), key }),
   });
 }
 
@@ -235,6 +238,6 @@ function removeDialog({ name, backup_of, template, format }) {
     ],
     isReady: () => !stored || values.typed.trim().toLowerCase() === name,
     command: () => shellLine(["better-compute", "images", "remove", name]),
-    submit: (key) => ask(`/v1/images/${name}`, { method: "DELETE", key }),
+    submit: (key) => callApi(`/v1/images/${name}`, { method: "DELETE", key }),
   });
 }

@@ -1,12 +1,12 @@
 // @ts-check
 /** An instance's tab Activity: its outages, and what has happened to it. */
 import { h } from "./dom.js";
-import { address, asked } from "./frame.js";
-import { pathOf } from "./instance_dialog.js";
-import { askedMonth, monthLinks } from "./instance_usage.js";
-import { log, nodeLink, pages, query, quiet, readAll, table, time, timelineLog } from "./lists.js";
-import { badge, loaded, panel, switcher } from "./parts.js";
-import { inZone, monthName, number } from "./words.js";
+import { urlParam, urlWith } from "./frame.js";
+import { instancePath } from "./instance_dialog.js";
+import { monthLinks, shownMonth } from "./instance_usage.js";
+import { logList, nodeLink, pagedList, quiet, readAllPages, table, time, timelineLog, withQuery } from "./lists.js";
+import { badge, panel, switcher, whenLoaded } from "./parts.js";
+import { monthName, number, withLocalTimes } from "./words.js";
 
 /** @typedef {import("./instance_dialog.js").Detail} Detail */
 
@@ -36,10 +36,10 @@ function duration(ms) {
 
 /** @param {Detail} instance */
 export function activityView(instance) {
-  const isTimeline = asked("tab") === "timeline";
+  const isTimeline = urlParam("tab") === "timeline";
   const choices = switcher("level of detail", [
-    { name: "Summary", href: address({ tab: "activity", after: "" }), isCurrent: !isTimeline },
-    { name: "Timeline", href: address({ tab: "timeline", after: "" }), isCurrent: isTimeline },
+    { name: "Summary", href: urlWith({ tab: "activity", after: "" }), isCurrent: !isTimeline },
+    { name: "Timeline", href: urlWith({ tab: "timeline", after: "" }), isCurrent: isTimeline },
   ]);
   return [
     outages(instance),
@@ -47,8 +47,8 @@ export function activityView(instance) {
       "Activity",
       { actions: choices },
       isTimeline
-        ? pages(`${pathOf(instance)}/timeline?limit=100`, NOTHING, timelineLog)
-        : pages(`${pathOf(instance)}/activity?limit=100`, NOTHING, (items) => log(items, entry)),
+        ? pagedList(`${instancePath(instance)}/timeline?limit=100`, NOTHING, timelineLog)
+        : pagedList(`${instancePath(instance)}/activity?limit=100`, NOTHING, (items) => logList(items, entry)),
     ),
   ];
 }
@@ -56,14 +56,17 @@ export function activityView(instance) {
 /** @param {{id: string, at: string, text: string, by: string, actor: string, failed: boolean}} item */
 function entry({ id, at, text, by, actor, failed }) {
   const who = by !== "system" && h("span", { class: "quiet" }, ` by ${actor}${by === "customer" ? " (customer)" : ""}`);
-  return { key: id, at, line: h("span", null, inZone(text), who, failed && [" ", badge("bad", "Failed")]) };
+  return { key: id, at, line: h("span", null, withLocalTimes(text), who, failed && [" ", badge("bad", "Failed")]) };
 }
 
 /** @param {Detail} instance */
 function outages(instance) {
-  const month = askedMonth(), name = monthName(`${month}-01`);
-  const reading = readAll(query("/v1/outages", { instance_id: instance.instance_id, month }), OUTAGES_EVERY_MS);
-  const total_ms = reading.value?.reduce((sum, one) => sum + one.duration_ms, 0);
+  const month = shownMonth(), name = monthName(`${month}-01`);
+  const reading = readAllPages(
+    withQuery("/v1/outages", { instance_id: instance.instance_id, month }),
+    OUTAGES_EVERY_MS,
+  );
+  const total_ms = reading.value?.reduce((sum, outage) => sum + outage.duration_ms, 0);
   /** @param {any[]} items */
   const list = (items) =>
     !items.length ? quiet(`No outage in ${name}.`) : table(items, "outage_id", {
@@ -76,6 +79,6 @@ function outages(instance) {
   return panel(
     "Outages",
     { lead: total_ms > 0 && `${duration(total_ms)} in ${name}.`, actions: monthLinks(instance) },
-    loaded(reading, list),
+    whenLoaded(reading, list),
   );
 }

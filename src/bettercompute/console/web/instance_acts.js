@@ -1,25 +1,25 @@
 // @ts-check
-/** What is done to an instance that exists. Each dialog says what the guest and its disks will go through. */
-import { ask } from "./api.js";
-import { readPlans } from "./backups_page.js";
-import { customerAddress, customerName } from "./customer_names.js";
-import { attempt, checkbox, choice, closeDialog, field, fields } from "./dialog.js";
+/** The actions on an existing instance. Each dialog says what the guest and its disks will go through. */
+import { callApi } from "./api.js";
+import { readBackupPlans } from "./backups_page.js";
+import { customerName, customerUrl } from "./customer_names.js";
+import { checkbox, choice, closeDialog, field, fieldRow, runAction } from "./dialog.js";
 import { h } from "./dom.js";
-import { act, go, mainOffer, offer, refusal } from "./frame.js";
-import { whole } from "./inputs.js";
+import { buttonIfAllowed, guardedButton, isAllowed, mainButtonIfAllowed, navigate } from "./frame.js";
+import { parseInteger } from "./inputs.js";
 import {
-  actDialog,
+  actionDialog,
   canBoot,
   canRebuild,
-  CUT,
-  filled,
-  isBusy,
+  hasOpenWorkflow,
+  instancePath,
   isGone,
-  isMoving,
+  isMigrating,
   isOn,
+  nonEmpty,
   OPERATOR,
-  pathOf,
-  protection,
+  POWER_CUT_WARNING,
+  protectionAlert,
   shutdownFields,
   snapshotLoss,
   wording,
@@ -29,15 +29,15 @@ import { labelsDialog } from "./instance_labels.js";
 import { insertDialog, isosOf } from "./instance_media.js";
 import { passwordDialog, showBootPassword } from "./instance_password.js";
 import { platformDialog } from "./instance_platform.js";
-import { changeBody, typedOf } from "./instance_request.js";
+import { changeBody, formValuesOf } from "./instance_request.js";
 import {
-  forSystem,
   hasCloudInit,
   imageChoice,
-  isChosen,
+  isSystemChosen,
   licencesOf,
   platformFold,
   systemFields,
+  valuesForSystem,
 } from "./instance_system.js";
 import { resetTrafficDialog, trafficFact } from "./instance_traffic.js";
 import { unprotectDialog } from "./instance_wording.js";
@@ -47,57 +47,57 @@ import { facts, quiet, withCode } from "./lists.js";
 import { planChoice, readSalesPlans } from "./orders.js";
 import { pendingOrder, planNamed, planTitle } from "./paid_changes.js";
 import { moreMenu, notice } from "./parts.js";
-import { dryRun, losses, Preview } from "./preview.js";
+import { dryRun, lossList, Preview } from "./preview.js";
 import { systemBody } from "./system_request.js";
 import { clock, counted, size } from "./words.js";
 
 /** @typedef {import("./instance_dialog.js").Detail} Detail */
 
 const SUGGESTED_HOSTS = 20;
-const AGAIN = "Then it starts again.";
+const AFTER_RESTART = "Then it starts again.";
 
 /** @param {Detail} instance */
-const canCopy = (instance) => !isBusy(instance) && instance.state !== "lost";
+const canCopyDisks = (instance) => !hasOpenWorkflow(instance) && instance.state !== "lost";
 
 /** Each act's button, its dialog, when it is possible, and the right that it needs besides the role operator.
  * @satisfies {Record<string, [string, (instance: Detail) => unknown, (instance: Detail) => unknown, {}?]>} */
-const ACTS = {
-  change: ["Edit settings…", changeDialog, (one) => !isMoving(one)],
-  label: ["Title and labels…", labelsDialog, (one) => !isMoving(one)],
+const ACTIONS = {
+  change: ["Edit settings…", changeDialog, (vm) => !isMigrating(vm)],
+  label: ["Title and labels…", labelsDialog, (vm) => !isMigrating(vm)],
   changePlan: [
     "Change plan…",
     planDialog,
-    (one) => !isMoving(one) && one.state !== "lost" && readSalesPlans().value?.items.length > 0,
+    (vm) => !isMigrating(vm) && vm.state !== "lost" && readSalesPlans().value?.items.length > 0,
   ],
-  resetTraffic: ["Reset traffic…", resetTrafficDialog, (one) => one.plan && trafficFact(one), { whole: true }],
+  resetTraffic: ["Reset traffic…", resetTrafficDialog, (vm) => vm.plan && trafficFact(vm), { unscoped: true }],
   platform: ["Firmware and devices…", platformDialog, canBoot],
-  insert: ["Insert an ISO…", insertDialog, (one) => canBoot(one) && !one.isos.length && isosOf(one.owner).length > 0],
+  insert: ["Insert an ISO…", insertDialog, (vm) => canBoot(vm) && !vm.isos.length && isosOf(vm.owner).length > 0],
   password: ["Reset password…", passwordDialog, canBoot],
-  rescue: ["Rescue…", rescueDialog, (one) => canRebuild(one) && !one.rescue_image],
-  endRescue: ["End rescue…", endRescueDialog, (one) => canRebuild(one) && one.rescue_image],
-  backUp: ["Back up…", backupDialog, canCopy],
-  restore: ["Restore a backup", (one) => go(`/console/instances/${one.instance_id}?tab=backups`), canRebuild],
+  rescue: ["Rescue…", rescueDialog, (vm) => canRebuild(vm) && !vm.rescue_image],
+  endRescue: ["End rescue…", endRescueDialog, (vm) => canRebuild(vm) && vm.rescue_image],
+  backUp: ["Back up…", backupDialog, canCopyDisks],
+  restore: ["Restore a backup", (vm) => navigate(`/console/instances/${vm.instance_id}?tab=backups`), canRebuild],
   rebuild: ["Rebuild…", rebuildDialog, canRebuild],
-  migrate: ["Migrate…", moveDialog, canCopy],
-  recover: ["Recover…", repairDialog, () => true],
-  transfer: ["Transfer…", transferDialog, (one) => !isBusy(one), { needs: "admin", whole: true }],
-  suspend: ["Suspend…", suspendDialog, (one) => !one.suspended],
-  unsuspend: ["Unsuspend…", unsuspendDialog, (one) => one.suspended && !isMoving(one)],
-  unprotect: ["Remove protection…", unprotectDialog, (one) => one.protected],
-  freeze: ["Try freezing again…", freezeDialog, (one) => !isMoving(one)],
-  cancelWork: ["Cancel…", cancelDialog, isBusy],
+  migrate: ["Migrate…", migrateDialog, canCopyDisks],
+  recover: ["Recover…", recoverDialog, () => true],
+  transfer: ["Transfer…", transferDialog, (vm) => !hasOpenWorkflow(vm), { needs: "admin", unscoped: true }],
+  suspend: ["Suspend…", suspendDialog, (vm) => !vm.suspended],
+  unsuspend: ["Unsuspend…", unsuspendDialog, (vm) => vm.suspended && !isMigrating(vm)],
+  unprotect: ["Remove protection…", unprotectDialog, (vm) => vm.protected],
+  freeze: ["Try freezing again…", freezeDialog, (vm) => !isMigrating(vm)],
+  cancelWork: ["Cancel…", cancelDialog, hasOpenWorkflow],
   stop: [
     "Stop…",
-    (one) => shutdownDialog(one, "Stop", "It keeps its disks, IP addresses and reserved capacity."),
-    (one) => (canBoot(one) || isMoving(one)) && !["stopped", "stopping"].includes(one.state),
+    (vm) => shutdownDialog(vm, "Stop", "It keeps its disks, IP addresses and reserved capacity."),
+    (vm) => (canBoot(vm) || isMigrating(vm)) && !["stopped", "stopping"].includes(vm.state),
   ],
-  cut: ["Cut the power…", cutDialog, (one) => one.state === "stopping"],
-  restart: ["Restart…", (one) => shutdownDialog(one, "Restart", AGAIN), (one) => canBoot(one) && isOn(one)],
-  forceRestart: ["Force a restart…", (one) => shutdownDialog(one, "Restart", AGAIN, true), canBoot],
+  cut: ["Cut the power…", cutPowerDialog, (vm) => vm.state === "stopping"],
+  restart: ["Restart…", (vm) => shutdownDialog(vm, "Restart", AFTER_RESTART), (vm) => canBoot(vm) && isOn(vm)],
+  forceRestart: ["Force a restart…", (vm) => shutdownDialog(vm, "Restart", AFTER_RESTART, true), canBoot],
   delete: ["Delete…", deleteDialog, () => true],
 };
-/** @type {(keyof typeof ACTS)[]} */
-const RARE = [
+/** The actions under "More". @type {(keyof typeof ACTIONS)[]} */
+const MENU_ACTIONS = [
   "change",
   "label",
   "changePlan",
@@ -117,35 +117,36 @@ const RARE = [
 ];
 
 /** The button of an act, if the instance's state and the token's rights allow it.
- * @param {Detail} instance @param {keyof typeof ACTS} name */
-export function actButton(instance, name) {
-  const [text, open, isPossible, further] = ACTS[name], right = { ...OPERATOR, ...further };
-  return !refusal(right) && !isGone(instance) && Boolean(isPossible(instance)) &&
-    act(text, right, () => open(instance));
+ * @param {Detail} instance @param {keyof typeof ACTIONS} name */
+export function actionButton(instance, name) {
+  const [text, open, isPossible, extraRight] = ACTIONS[name], right = { ...OPERATOR, ...extraRight };
+  return isAllowed(right) && !isGone(instance) && Boolean(isPossible(instance)) &&
+    guardedButton(text, right, () => open(instance));
 }
 
 /** The buttons in the head of its page. @param {Detail} instance */
-export function instanceActs(instance) {
-  if (instance.state === "importing") return actButton(instance, "delete");
-  const start = () => attempt(() => ask(`${pathOf(instance)}/start`, { method: "POST" }));
+export function instanceActions(instance) {
+  if (instance.state === "importing") return actionButton(instance, "delete");
+  const start = () => runAction(() => callApi(`${instancePath(instance)}/start`, { method: "POST" }));
   return [
-    canBoot(instance) && !isOn(instance) && instance.state !== "starting" && mainOffer("Start", OPERATOR, start),
-    actButton(instance, "restart"),
-    actButton(instance, "stop"),
-    actButton(instance, "cut"),
-    moreMenu(RARE.map((name) => actButton(instance, name))),
+    canBoot(instance) && !isOn(instance) && instance.state !== "starting" &&
+    mainButtonIfAllowed("Start", OPERATOR, start),
+    actionButton(instance, "restart"),
+    actionButton(instance, "stop"),
+    actionButton(instance, "cut"),
+    moreMenu(MENU_ACTIONS.map((name) => actionButton(instance, name))),
   ];
 }
 
 /** A rebuild, restore or revert that has failed has left the old disks as they were. @param {Detail} instance */
 export function keepDiskButton(instance) {
-  const isReverting = instance.snapshots.some((/** @type {any} */ one) => one.state === "reverting");
+  const isReverting = instance.snapshots.some((/** @type {any} */ snapshot) => snapshot.state === "reverting");
   const route = isReverting ? "revert" : instance.rebuilding && instance.reason !== "restore-failed" && "rebuild";
-  return route && offer("Keep the old disk…", OPERATOR, () =>
-    actDialog(instance, `${route}/cancel`, {
+  return route && buttonIfAllowed("Keep the old disk…", OPERATOR, () =>
+    actionDialog(instance, `${route}/cancel`, {
       title: `Keep the old disk of ${wording.nameOf(instance)}`,
       button: "Keep the old disk",
-      content: says("The failed change is cancelled, and the VM starts from its disk as it was before."),
+      content: paragraph("The failed change is cancelled, and the VM starts from its disk as it was before."),
     }));
 }
 
@@ -154,12 +155,13 @@ const shopWarning = (instance, headline, ...text) =>
   instance.shop_billed && notice("warn", h("p", null, h("b", null, headline), " ", text));
 
 /** @param {string} text */
-const says = (text) => () => h("p", null, text);
+const paragraph = (text) => () => h("p", null, text);
 
 /** @param {Detail} instance */
 function suspendDialog(instance) {
-  const values = { why: "" }, goesOn = isBusy(instance) ? ` The ${workflowNoun(instance.workflow.type)} goes on.` : "";
-  actDialog(instance, "set", {
+  const values = { why: "" },
+    goesOn = hasOpenWorkflow(instance) ? ` The ${workflowNoun(instance.workflow.type)} goes on.` : "";
+  actionDialog(instance, "set", {
     button: "Suspend",
     content: () => [
       h("p", null, `The VM stops, and the customer cannot start or change it.${goesOn}`),
@@ -168,7 +170,7 @@ function suspendDialog(instance) {
         instance,
         "The shop's next Unsuspend lifts this suspension,",
         "for example when an overdue invoice is paid. For abuse, ",
-        h("a", { class: "link", href: customerAddress(instance.owner), onclick: closeDialog }, "suspend the customer"),
+        h("a", { class: "link", href: customerUrl(instance.owner), onclick: closeDialog }, "suspend the customer"),
         ", which no shop can lift.",
       ),
     ],
@@ -180,23 +182,25 @@ function suspendDialog(instance) {
 /** @param {Detail} instance */
 function unsuspendDialog(instance) {
   const values = { start: false };
-  actDialog(instance, "set", {
+  actionDialog(instance, "set", {
     button: "Unsuspend",
     content: () => [
       h("p", null, "The customer can use the VM again."),
       shopWarning(instance, "The shop is not told.", "If it has suspended the service, unsuspend it there instead."),
       checkbox("Start it", values, "start"),
     ],
-    body: () => ({ suspended: false, ...filled(values) }),
+    body: () => ({ suspended: false, ...nonEmpty(values) }),
   });
 }
 
 /** @param {Detail} instance */
 function freezeDialog(instance) {
-  actDialog(instance, "set", {
+  actionDialog(instance, "set", {
     title: `Freeze the file systems of ${wording.nameOf(instance)} for backups`,
     button: "Turn on",
-    content: says("The next backup or snapshot freezes them again. Fix the guest agent first, or the guest may hang."),
+    content: paragraph(
+      "The next backup or snapshot freezes them again. Fix the guest agent first, or the guest may hang.",
+    ),
     body: () => ({ freeze: true }),
   });
 }
@@ -205,7 +209,7 @@ function freezeDialog(instance) {
 function transferDialog(instance) {
   const values = { owner: "", reference: "", with_backups: false, keep_keys: false, over_quota: false };
   const audit = { why: "" }, isOwner = () => Boolean(instance.owner) && values.owner.trim() === instance.owner;
-  actDialog(instance, "transfer", {
+  actionDialog(instance, "transfer", {
     button: "Transfer",
     content: () => [
       h(
@@ -214,7 +218,7 @@ function transferDialog(instance) {
         "The new customer gets it with its volumes and snapshots, and pays from now on. It keeps running. ",
         h("b", null, "SSH keys and passwords inside the guest still work."),
       ),
-      fields(
+      fieldRow(
         field("To the customer", values, "owner", { placeholder: "e.g. whmcs-7" }),
         field("Order reference", values, "reference", { placeholder: "none; or e.g. vps-1042" }),
       ),
@@ -230,7 +234,7 @@ function transferDialog(instance) {
       ),
       reasonField(audit),
     ],
-    body: () => filled(values),
+    body: () => nonEmpty(values),
     why: () => audit.why.trim(),
     isReady: () => values.owner.trim() !== "" && (!isOwner() || values.with_backups || values.reference.trim() !== ""),
     needsHost: false,
@@ -240,7 +244,7 @@ function transferDialog(instance) {
 /** @param {Detail} instance */
 function planDialog(instance) {
   const values = { plan: instance.plan }, { network, disk_bytes, dedicated } = instance;
-  actDialog(instance, "set", {
+  actionDialog(instance, "set", {
     title: `Change the plan of ${wording.nameOf(instance)}`,
     button: "Change",
     content: () => [
@@ -276,19 +280,19 @@ function planDialog(instance) {
 /** @param {Detail} instance @param {string} button @param {string} afterwards */
 function shutdownDialog(instance, button, afterwards, force = false) {
   const values = { force };
-  actDialog(instance, button.toLowerCase(), {
+  actionDialog(instance, button.toLowerCase(), {
     button,
     content: () => shutdownFields(instance, values, afterwards),
-    body: () => filled(values),
+    body: () => nonEmpty(values),
   });
 }
 
 /** @param {Detail} instance */
-function cutDialog(instance) {
-  actDialog(instance, "stop", {
+function cutPowerDialog(instance) {
+  actionDialog(instance, "stop", {
     title: `Cut the power of ${wording.nameOf(instance)}`,
     button: "Cut the power",
-    content: says(`${CUT} The VM stays stopped.`),
+    content: paragraph(`${POWER_CUT_WARNING} The VM stays stopped.`),
     body: () => ({ force: true }),
   });
 }
@@ -296,7 +300,7 @@ function cutDialog(instance) {
 /** @param {Detail} instance */
 function rescueDialog(instance) {
   const values = { image: "" };
-  actDialog(instance, "rescue", {
+  actionDialog(instance, "rescue", {
     button: "Rescue",
     content: () => [
       h(
@@ -308,17 +312,17 @@ function rescueDialog(instance) {
       licenceNote(licencesOf(values).filter((name) => !instance.licences.includes(name))),
     ],
     body: () => values,
-    isReady: () => isChosen(values),
+    isReady: () => isSystemChosen(values),
     done: showBootPassword,
   });
 }
 
 /** @param {Detail} instance */
 function endRescueDialog(instance) {
-  actDialog(instance, "rescue", {
+  actionDialog(instance, "rescue", {
     title: `End the rescue of ${wording.nameOf(instance)}`,
     button: "End rescue",
-    content: says("The VM restarts from its own disk. The rescue system is discarded."),
+    content: paragraph("The VM restarts from its own disk. The rescue system is discarded."),
     body: () => ({ off: true }),
   });
 }
@@ -326,7 +330,7 @@ function endRescueDialog(instance) {
 /** @param {Detail} instance */
 function rebuildDialog(instance) {
   const values = { image: instance.image };
-  actDialog(instance, "rebuild", {
+  actionDialog(instance, "rebuild", {
     button: "Rebuild",
     content: () => [
       h(
@@ -336,7 +340,7 @@ function rebuildDialog(instance) {
         " It keeps its addresses and volumes.",
         snapshotLoss(instance),
       ),
-      protection(instance) ||
+      protectionAlert(instance) ||
       [
         imageChoice(values, instance.owner, { installers: true }),
         systemFields(values, instance.owner),
@@ -344,8 +348,8 @@ function rebuildDialog(instance) {
         platformFold(values),
       ],
     ],
-    body: () => systemBody(forSystem(values)),
-    isReady: () => !instance.protected && isChosen(values),
+    body: () => systemBody(valuesForSystem(values)),
+    isReady: () => !instance.protected && isSystemChosen(values),
     destroys: () => !instance.protected,
   });
 }
@@ -353,7 +357,7 @@ function rebuildDialog(instance) {
 /** @param {Detail} instance */
 function deleteDialog(instance) {
   if (instance.state === "importing") {
-    return actDialog(instance, "delete", {
+    return actionDialog(instance, "delete", {
       button: "Delete",
       content: () =>
         h(
@@ -367,7 +371,7 @@ function deleteDialog(instance) {
   }
   const { volumes, owner } = instance,
     disks = `root disk${volumes.length ? ` and ${counted(volumes.length, "volume")}` : ""}`;
-  actDialog(instance, "delete", {
+  actionDialog(instance, "delete", {
     button: "Delete",
     content: () => [
       h(
@@ -382,7 +386,7 @@ function deleteDialog(instance) {
         "The shop goes on billing it.",
         "Terminate the service there instead, which deletes the VM.",
       ),
-      protection(instance),
+      protectionAlert(instance),
     ],
     isReady: () => !instance.protected,
     destroys: () => !instance.protected,
@@ -391,9 +395,9 @@ function deleteDialog(instance) {
 
 /** @param {Detail} instance */
 function changeDialog(instance) {
-  const values = typedOf(instance), isStopped = instance.state === "stopped";
+  const values = formValuesOf(instance), isStopped = instance.state === "stopped";
   const before = JSON.stringify(values);
-  actDialog(instance, "set", {
+  actionDialog(instance, "set", {
     title: `Settings of ${wording.nameOf(instance)}`,
     button: "Save",
     content: () => [
@@ -417,7 +421,7 @@ function changeDialog(instance) {
 /** @param {Detail} instance */
 function backupDialog(instance) {
   const values = { name: "", keep: "", whole: false };
-  actDialog(instance, "backup", {
+  actionDialog(instance, "backup", {
     button: "Back up",
     content: () => [
       h(
@@ -426,7 +430,7 @@ function backupDialog(instance) {
         "The backup is incremental where possible. A running VM keeps running.",
         instance.owner && " It does not count against the customer's quota, but its size is billed.",
       ),
-      fields(
+      fieldRow(
         field("Name of the backup", values, "name", { placeholder: `${instance.name}-DATE-TIME` }),
         field("Manual backups to keep", values, "keep", { placeholder: "All; or e.g. 7", inputmode: "numeric" }),
       ),
@@ -434,8 +438,8 @@ function backupDialog(instance) {
       values.keep.trim() && h("p", null, h("b", null, "Older manual backups are deleted.")),
     ],
     body: () => ({
-      ...filled({ name: values.name, whole: values.whole, over_quota: Boolean(instance.owner) }),
-      keep: whole(values.keep),
+      ...nonEmpty({ name: values.name, whole: values.whole, over_quota: Boolean(instance.owner) }),
+      keep: parseInteger(values.keep),
     }),
     destroys: () => values.keep.trim() !== "",
     needsHost: false,
@@ -443,15 +447,15 @@ function backupDialog(instance) {
 }
 
 /** @param {Detail} instance */
-export function planChoiceDialog(instance) {
+export function backupPlanDialog(instance) {
   const values = { backup_plan: instance.backup_plan ?? "" };
-  actDialog(instance, "set", {
+  actionDialog(instance, "set", {
     title: `Backup plan of ${wording.nameOf(instance)}`,
     button: "Save",
     content: () => [
       choice("Plan", values, "backup_plan", [
         { value: "", text: "None" },
-        ...(readPlans().value?.items ?? []).map((/** @type {any} */ one) => one.name),
+        ...(readBackupPlans().value?.items ?? []).map((/** @type {any} */ plan) => plan.name),
       ]),
       quiet("Existing backups stay until you delete them, or until the plan that made them does."),
     ],
@@ -461,8 +465,11 @@ export function planChoiceDialog(instance) {
 }
 
 /** "disk of 10 GiB is copied". @param {Detail} instance */
-function disksOf({ disk_bytes, volumes }) {
-  const bytes = volumes.reduce((/** @type {number} */ sum, /** @type {any} */ one) => sum + one.size_bytes, disk_bytes);
+function copiedDisksText({ disk_bytes, volumes }) {
+  const bytes = volumes.reduce(
+    (/** @type {number} */ sum, /** @type {any} */ volume) => sum + volume.size_bytes,
+    disk_bytes,
+  );
   return volumes.length
     ? `${volumes.length + 1} disks, together ${size(bytes)}, are copied`
     : `disk of ${size(bytes)} is copied`;
@@ -489,33 +496,36 @@ function upgradeNote(instance, node_id) {
 }
 
 /** @param {Detail} instance */
-function moveDialog(instance) {
+function migrateDialog(instance) {
   const values = { node_id: "", selector: "", drop_snapshots: false, new_ports: false, live: true };
-  const runs = isOn(instance);
-  const asked = () => ({ ...filled(values), live: runs && !values.live ? false : undefined });
-  const plan = new Preview(asked, (body) => ask(`${pathOf(instance)}/move/preview`, { method: "POST", body }));
+  const isRunning = isOn(instance);
+  const request = () => ({ ...nonEmpty(values), live: isRunning && !values.live ? false : undefined });
+  const plan = new Preview(
+    request,
+    (body) => callApi(`${instancePath(instance)}/move/preview`, { method: "POST", body }),
+  );
   /** @param {any} one */
-  const manner = ({ node_id, reason, live, why_not_live }) => [
+  const previewView = ({ node_id, reason, live, why_not_live }) => [
     h(
       "p",
       null,
       !node_id ? ["It cannot be migrated: ", withCode(reason)] : [
         live ? `The VM keeps running, and is paused only for a moment on its way to ${node_id}.` : [
           instance.state !== "stopped" && h("b", null, "The VM is off until it has arrived. "),
-          `Its ${disksOf(instance)} from ${instance.node_id} through the backup storage.`,
+          `Its ${copiedDisksText(instance)} from ${instance.node_id} through the backup storage.`,
         ],
         " It keeps its name and addresses. If the migration fails, it stays where it is.",
       ],
     ),
-    runs && node_id && why_not_live && h("p", null, "Live migration is not possible: ", withCode(why_not_live)),
+    isRunning && node_id && why_not_live && h("p", null, "Live migration is not possible: ", withCode(why_not_live)),
     upgradeNote(instance, node_id),
   ];
-  actDialog(instance, "move", {
+  actionDialog(instance, "move", {
     button: "Migrate",
     content: () => [
-      runs && checkbox("Live, without a restart, if possible", values, "live"),
-      plan.view(manner),
-      fields(
+      isRunning && checkbox("Live, without a restart, if possible", values, "live"),
+      plan.view(previewView),
+      fieldRow(
         field("To the host", values, "node_id", { placeholder: "Any with free capacity", list: "hosts" }),
         field("Only hosts with these labels", values, "selector", { placeholder: "e.g. rack=7,site!=ams1" }),
       ),
@@ -528,8 +538,8 @@ function moveDialog(instance) {
       checkbox("Migrate it cold, and remove its local snapshots", values, "drop_snapshots"),
       instance.ports.length > 0 && checkbox("Give it other public ports there", values, "new_ports"),
     ],
-    // What was shown as live is never done with a restart.
-    body: () => JSON.parse(JSON.stringify({ ...asked(), ...plan.current?.live && { live: true } })),
+    // Insist on a live migration if the preview has promised one. The JSON round trip drops undefined fields.
+    body: () => JSON.parse(JSON.stringify({ ...request(), ...plan.current?.live && { live: true } })),
     isReady: () => Boolean(plan.current?.node_id),
     needsHost: false,
   });
@@ -541,7 +551,7 @@ export const workflowNoun = (type) => type === "move" ? "migration" : type;
 /** @param {Detail} instance */
 function cancelDialog(instance) {
   const { type } = instance.workflow, noun = workflowNoun(type), values = { host_is_off: false };
-  actDialog(instance, `${type}/cancel`, {
+  actionDialog(instance, `${type}/cancel`, {
     title: `Cancel the ${noun} of ${wording.nameOf(instance)}`,
     button: `Cancel the ${noun}`,
     content: () =>
@@ -551,16 +561,16 @@ function cancelDialog(instance) {
           checkbox("The new host is offline, and I know that it is switched off", values, "host_is_off"),
         ]
         : h("p", null, "What was copied so far is deleted from the backup storage."),
-    body: () => type === "move" ? filled(values) : undefined,
+    body: () => type === "move" ? nonEmpty(values) : undefined,
     needsHost: false,
   });
 }
 
 /** @param {Detail} instance */
-function repairDialog(instance) {
-  const values = { node_id: "", image: "", network: "", host_is_off: false }, body = () => filled(values);
-  const plan = dryRun(`${pathOf(instance)}/repair`, body);
-  actDialog(instance, "repair", {
+function recoverDialog(instance) {
+  const values = { node_id: "", image: "", network: "", host_is_off: false }, body = () => nonEmpty(values);
+  const plan = dryRun(`${instancePath(instance)}/repair`, body);
+  actionDialog(instance, "repair", {
     button: "Recover",
     content: () => [
       h(
@@ -568,7 +578,7 @@ function repairDialog(instance) {
         null,
         `Use this if ${instance.node_id} is dead. The VM is created again on another host, and nothing is copied from the old one.`,
       ),
-      fields(
+      fieldRow(
         field("On the host", values, "node_id", { placeholder: "Any with free capacity" }),
         field("From the backup or image", values, "image", { placeholder: "Its newest backup" }),
         field("In the network", values, "network", { placeholder: "Its own" }),
@@ -585,7 +595,7 @@ function repairDialog(instance) {
           "IP address": keeps_address ? "Stays the same" : "Changes",
           Warning: warnings.length > 0 && warnings.join("; "),
         }),
-        losses(loses),
+        lossList(loses),
       ]),
     ],
     body,

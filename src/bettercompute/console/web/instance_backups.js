@@ -1,25 +1,25 @@
 // @ts-check
 /** An instance's backups, and the restore from one. */
-import { ask } from "./api.js";
-import { attempt, checkbox, closeDialog, field, fold, formDialog } from "./dialog.js";
+import { callApi } from "./api.js";
+import { checkbox, closeDialog, field, fold, formDialog, runAction } from "./dialog.js";
 import { h } from "./dom.js";
-import { go, offer, refusal } from "./frame.js";
+import { buttonIfAllowed, isAllowed, navigate } from "./frame.js";
 import { templateButton } from "./image_offers.js";
-import { actButton, planChoiceDialog } from "./instance_acts.js";
+import { actionButton, backupPlanDialog } from "./instance_acts.js";
 import { openClone } from "./instance_create.js";
 import {
-  actDialog,
+  actionDialog,
   canRebuild,
-  filled,
-  isBusy,
+  hasOpenWorkflow,
   isGone,
+  nonEmpty,
   OPERATOR,
-  protection,
+  protectionAlert,
   snapshotLoss,
   wording,
 } from "./instance_dialog.js";
-import { quiet, readAll, stateBadge, table, withCode } from "./lists.js";
-import { emptyState, loaded, notice, panel } from "./parts.js";
+import { quiet, readAllPages, stateBadge, table, withCode } from "./lists.js";
+import { emptyState, notice, panel, whenLoaded } from "./parts.js";
 import { shellLine } from "./run_request.js";
 import { clock, counted, dayAndTime, size } from "./words.js";
 
@@ -34,15 +34,15 @@ export function backupsView(instance) {
       ? `Backed up automatically by the plan ${backup_plan}. The next backup is due at ${clock(backup_due_at)}.`
       : "Automatic backups are disabled.");
   const actions = exists && [
-    offer("Choose a backup plan…", { ...OPERATOR, whole: true }, () => planChoiceDialog(instance)),
-    actButton(instance, "backUp"),
+    buttonIfAllowed("Choose a backup plan…", { ...OPERATOR, unscoped: true }, () => backupPlanDialog(instance)),
+    actionButton(instance, "backUp"),
   ];
   /** @param {Backup[]} backups */
   const list = (backups) =>
     backups.length
-      ? [!refusal(OPERATOR) && restoreHint(instance), backupTable(instance, backups)]
+      ? [isAllowed(OPERATOR) && restoreHint(instance), backupTable(instance, backups)]
       : emptyState("backup", "No backups", "This VM has nothing to restore.");
-  return panel("Backups", { lead, actions }, loaded(readAll(`/v1/images?backup_of=${instance_id}`), list));
+  return panel("Backups", { lead, actions }, whenLoaded(readAllPages(`/v1/images?backup_of=${instance_id}`), list));
 }
 
 /** What the buttons do, or why there is no Restore. @param {Detail} instance */
@@ -50,14 +50,16 @@ function restoreHint(instance) {
   const clone = "Clone creates a new VM from a backup";
   if (canRebuild(instance)) return quiet(`Restore overwrites this VM. ${clone}, for example to fetch single files.`);
   if (isGone(instance)) return notice("plain", `This VM is deleted. ${clone}.`);
-  if (isBusy(instance)) return notice("plain", "You can restore when the running backup or migration has finished.");
+  if (hasOpenWorkflow(instance)) {
+    return notice("plain", "You can restore when the running backup or migration has finished.");
+  }
   const first = instance.state === "lost" ? "Recover the VM to restore it" : "Unsuspend the VM before you restore it";
   return notice("plain", `${first}. ${clone}.`);
 }
 
 /** @param {Detail} instance @param {Backup} backup */
 function clone(instance, backup) {
-  go("/console/instances");
+  navigate("/console/instances");
   openClone(instance, backup);
 }
 
@@ -76,19 +78,22 @@ const backupTable = (instance, backups) =>
       h(
         "div",
         { class: "acts wraps" },
-        canRebuild(instance) && offer("Restore…", OPERATOR, () => restoreDialog(instance, backup)),
-        offer("Clone…", OPERATOR, () => clone(instance, backup)),
+        canRebuild(instance) && buttonIfAllowed("Restore…", OPERATOR, () => restoreDialog(instance, backup)),
+        buttonIfAllowed("Clone…", OPERATOR, () => clone(instance, backup)),
         backup.backup && backup.backup.state !== "verifying" && !isGone(instance) &&
-          offer("Verify", OPERATOR, () => attempt(() => ask(`/v1/images/${backup.name}/verify`, { method: "POST" }))),
+          buttonIfAllowed("Verify", OPERATOR, () =>
+            runAction(() =>
+              callApi(`/v1/images/${backup.name}/verify`, { method: "POST" })
+            )),
         templateButton(backup),
-        offer("Delete…", { ...OPERATOR, whole: true }, () => deleteDialog(backup.name)),
+        buttonIfAllowed("Delete…", { ...OPERATOR, unscoped: true }, () => deleteDialog(backup.name)),
       ),
   });
 
 /** @param {Detail} instance @param {Backup} backup */
 function restoreDialog(instance, backup) {
   const values = { volumes: false, erase_first: false }, taken = dayAndTime(backup.created_at);
-  actDialog(instance, "rebuild", {
+  actionDialog(instance, "rebuild", {
     title: `Restore ${wording.nameOf(instance)} to ${taken}`,
     button: "Restore",
     content: () => [
@@ -108,9 +113,9 @@ function restoreDialog(instance, backup) {
         "div",
         { class: "apart" },
         quiet("To keep the present data, restore to a new VM."),
-        offer("Clone instead…", OPERATOR, () => [closeDialog(), clone(instance, backup)]),
+        buttonIfAllowed("Clone instead…", OPERATOR, () => [closeDialog(), clone(instance, backup)]),
       ),
-      protection(instance) || [
+      protectionAlert(instance) || [
         backup.volumes.length > 0 && checkbox("Restore its volumes too", values, "volumes"),
         backup.backup && fold(
           "If the host has too little free space",
@@ -122,7 +127,7 @@ function restoreDialog(instance, backup) {
         ),
       ],
     ],
-    body: () => filled({ image: backup.name, ...values }),
+    body: () => nonEmpty({ image: backup.name, ...values }),
     isReady: () => !instance.protected,
     destroys: () => !instance.protected,
   });
@@ -145,6 +150,6 @@ function deleteDialog(name) {
     isReady: () => values.typed.trim().toLowerCase() === name,
     destroys: () => true,
     command: () => shellLine(["better-compute", "images", "remove", name]),
-    submit: () => ask(`/v1/images/${encodeURIComponent(name)}`, { method: "DELETE" }),
+    submit: () => callApi(`/v1/images/${encodeURIComponent(name)}`, { method: "DELETE" }),
   });
 }

@@ -1,9 +1,9 @@
 // @ts-check
 /** `Create…`: a form beside the picture of the hosts, which asks where the instance would go while it is typed. */
-import { ask, read } from "./api.js";
-import { checkbox, choice, field, fields, fold, formView, sidePanel } from "./dialog.js";
+import { callApi, read } from "./api.js";
+import { checkbox, choice, field, fieldRow, fold, formView, sidePanel } from "./dialog.js";
 import { h } from "./dom.js";
-import { draw, go, refusal } from "./frame.js";
+import { draw, navigate, whyForbidden } from "./frame.js";
 import {
   addressField,
   allowField,
@@ -14,18 +14,18 @@ import {
   sizeFields,
   userDataField,
 } from "./instance_fields.js";
-import { createBody, instanceCommand, previewBody, typedOf } from "./instance_request.js";
+import { createBody, formValuesOf, instanceCommand, previewBody } from "./instance_request.js";
 import {
   firstPasswordField,
-  forSystem,
   hasCloudInit,
   imageChoice,
-  isChosen,
+  isSystemChosen,
   platformFold,
   systemFields,
+  valuesForSystem,
 } from "./instance_system.js";
 import { hosts } from "./instances.js";
-import { query, withCode } from "./lists.js";
+import { withCode, withQuery } from "./lists.js";
 import { Preview } from "./preview.js";
 import { counted, during, exactSize, GIB, listed, number } from "./words.js";
 
@@ -46,7 +46,7 @@ export function openCreate(node_id) {
  * @param {Record<string, any>} instance @param {{name: string, volumes: {size_bytes: number}[]}} backup */
 export function openClone(instance, backup) {
   form = new CreateForm();
-  const { vcpus, memory_bytes, disk_bytes } = typedOf(instance), { owner, network } = instance;
+  const { vcpus, memory_bytes, disk_bytes } = formValuesOf(instance), { owner, network } = instance;
   Object.assign(form.values, {
     vcpus,
     memory_bytes,
@@ -56,7 +56,7 @@ export function openClone(instance, backup) {
     image: backup.name,
     clone_of: backup.name,
   });
-  form.clonedVolumes = backup.volumes.map((one) => one.size_bytes);
+  form.clonedVolumes = backup.volumes.map((volume) => volume.size_bytes);
   openCreate();
 }
 
@@ -106,44 +106,47 @@ class CreateForm {
   /** The booking that decides its owner, its hosts and its GPUs. @type {Record<string, any> | null} */
   booking = null;
   /** @type {Preview<Placement>} */
-  #preview = new Preview(() => this.#question(), async (body) => {
+  #preview = new Preview(() => this.#previewBody(), async (body) => {
     const { vcpus = 1, memory_bytes = GIB, disk_bytes = 10 * GIB, volumes = [] } = body;
-    const disks = volumes.reduce((/** @type {number} */ sum, /** @type {number} */ one) => sum + one, disk_bytes);
-    const answer = await ask("/v1/capacity/preview", { method: "POST", body });
+    const disks = volumes.reduce(
+      (/** @type {number} */ sum, /** @type {number} */ size_bytes) => sum + size_bytes,
+      disk_bytes,
+    );
+    const answer = await callApi("/v1/capacity/preview", { method: "POST", body });
     return { ...answer, sizes: { vcpus, memory_bytes, disk_bytes: disks } };
   });
   /** @type {Preview<{items: {name: string, title: string}[]}>} */
   #customers = new Preview(
     () => this.values.owner.trim(),
-    (search) => ask(query("/v1/customers", { search, limit: "20" })),
+    (search) => callApi(withQuery("/v1/customers", { search, limit: "20" })),
   );
-  /** The reasons that are pressed and pointed at. */
-  #pressed = "";
-  #pointed = "";
+  /** The reason against some hosts that was clicked, and the one under the pointer. The picture highlights those. */
+  #pressedReason = "";
+  #pointedReason = "";
 
   view = formView({
     button: "Create",
     content: () => this.#content(),
-    isReady: () => this.values.name.trim() !== "" && isChosen(this.values),
+    isReady: () => this.values.name.trim() !== "" && isSystemChosen(this.values),
     command: () => instanceCommand("create", this.values.name.trim() || "NAME", this.#body()),
     submit: async (key) => {
-      const { instance_id } = await ask("/v1/instances", { method: "POST", body: this.#body(), key });
-      if (form === this) go(`/console/instances/${instance_id}`);
+      const { instance_id } = await callApi("/v1/instances", { method: "POST", body: this.#body(), key });
+      if (form === this) navigate(`/console/instances/${instance_id}`);
     },
   }, () => form === this && close());
 
   /** @returns {import("./host_fill.js").Proposal | null} */
   get proposal() {
-    const preview = this.#preview.value, reason = preview?.reasons[this.#pointed || this.#pressed];
+    const preview = this.#preview.value, reason = preview?.reasons[this.#pointedReason || this.#pressedReason];
     return preview && { node_id: preview.node_id, sizes: preview.sizes, lit: reason ? new Set(reason.node_ids) : null };
   }
 
   #body() {
-    return createBody(forSystem(this.values));
+    return createBody(valuesForSystem(this.values));
   }
 
-  #question() {
-    const { values } = this, body = previewBody(forSystem(values));
+  #previewBody() {
+    const { values } = this, body = previewBody(valuesForSystem(values));
     return values.image === values.clone_of
       ? { ...body, volumes: [...this.clonedVolumes, ...body.volumes ?? []] }
       : body;
@@ -151,12 +154,13 @@ class CreateForm {
 
   #content() {
     const { values, booking } = this, owner = values.owner.trim();
-    // The preview knows nothing of bookings, and would count their room as taken.
+    // The preview knows nothing of bookings, and would count this one's capacity as taken.
     if (!booking) this.#preview.watch(String(hosts.version));
-    const networks = read("/v1/networks?limit=500").value?.items.map((/** @type {any} */ one) => one.name) ?? ["nat"];
+    const networks = read("/v1/networks?limit=500").value?.items.map((/** @type {any} */ network) => network.name) ??
+      ["nat"];
     if (networks.length && !networks.includes(values.network)) values.network = networks[0];
     return [
-      fields(
+      fieldRow(
         field("Name", values, "name", { required: true, maxlength: 63, placeholder: "e.g. web-1" }),
         field("Customer", values, "owner", {
           placeholder: booking ? "None" : "Optional",
@@ -165,7 +169,7 @@ class CreateForm {
         }),
       ),
       h("datalist", { id: "customers" }, this.#customerOptions()),
-      fields(imageChoice(values, owner, { installers: true }), choice("Network", values, "network", networks)),
+      fieldRow(imageChoice(values, owner, { installers: true }), choice("Network", values, "network", networks)),
       systemFields(values, owner),
       sizeFields(values),
       !booking && gpuFields(values),
@@ -207,7 +211,7 @@ class CreateForm {
 
   /** Staff know a customer by its title, and the API takes the account's name. */
   #customerOptions() {
-    if (this.booking || refusal({ whole: true })) return null;
+    if (this.booking || whyForbidden({ unscoped: true })) return null;
     this.#customers.watch();
     return this.#customers.value?.items.map(({ name, title }) => h("option", { value: name }, title));
   }
@@ -217,15 +221,15 @@ class CreateForm {
     if (!preview) return withCode(this.#preview.problem || "…");
     const reasons = Object.entries(preview.reasons).sort((a, b) => b[1].count - a[1].count).map(([name, { count }]) => {
       const point = (/** @type {string} */ to) => () => {
-        this.#pointed = to;
+        this.#pointedReason = to;
         draw();
       };
       const onclick = () => {
-        this.#pressed = this.#pressed === name ? "" : name;
+        this.#pressedReason = this.#pressedReason === name ? "" : name;
         draw();
       };
       const marks = { onclick, onmouseenter: point(name), onmouseleave: point("") };
-      const props = { key: name, type: "button", "aria-pressed": String(this.#pressed === name), ...marks };
+      const props = { key: name, type: "button", "aria-pressed": String(this.#pressedReason === name), ...marks };
       return h("button", props, `${name} (${number(count)})`);
     });
     // The API's sentence names the hosts that come closest.

@@ -2,10 +2,10 @@
 /** An instance's tab Volumes: the disks that are a part of it, and the volumes that outlive it. */
 import { checkbox, field } from "./dialog.js";
 import { h } from "./dom.js";
-import { offer } from "./frame.js";
-import { actButton } from "./instance_acts.js";
-import { actDialog, filled, isBusy, OPERATOR, protection, wording } from "./instance_dialog.js";
-import { changeBody, typedOf } from "./instance_request.js";
+import { buttonIfAllowed } from "./frame.js";
+import { actionButton } from "./instance_acts.js";
+import { actionDialog, hasOpenWorkflow, nonEmpty, OPERATOR, protectionAlert, wording } from "./instance_dialog.js";
+import { changeBody, formValuesOf } from "./instance_request.js";
 import { quiet, table } from "./lists.js";
 import { panel } from "./parts.js";
 import { volumesPanel } from "./volumes.js";
@@ -17,10 +17,10 @@ import { size } from "./words.js";
 /** @param {Detail} instance */
 export function disksView(instance) {
   const { disk_bytes, volumes, boot_volume, pool, node_id, plan } = instance;
-  const canChange = !isBusy(instance) && instance.state !== "lost";
+  const canChange = !hasOpenWorkflow(instance) && instance.state !== "lost";
   const disks = [
     ...boot_volume ? [] : [{ volume_id: "", size_bytes: disk_bytes }],
-    ...volumes.filter((/** @type {any} */ one) => !one.standalone),
+    ...volumes.filter((/** @type {any} */ volume) => !volume.standalone),
   ];
   /** @param {Disk} disk */
   const buttons = (disk) =>
@@ -28,9 +28,9 @@ export function disksView(instance) {
       "div",
       { class: "acts wraps" },
       plan && !disk.volume_id
-        ? actButton(instance, "changePlan")
-        : offer("Grow…", OPERATOR, () => growDialog(instance, disk)),
-      disk.volume_id && offer("Delete…", OPERATOR, () => deleteDialog(instance, disk)),
+        ? actionButton(instance, "changePlan")
+        : buttonIfAllowed("Grow…", OPERATOR, () => growDialog(instance, disk)),
+      disk.volume_id && buttonIfAllowed("Delete…", OPERATOR, () => deleteDialog(instance, disk)),
     );
   return [
     disks.length > 0 && panel(
@@ -39,7 +39,8 @@ export function disksView(instance) {
         lead: `They are ${
           pool ? `in the storage pool ${pool}` : `on the host ${node_id}`
         }, and are deleted with the VM.`,
-        actions: canChange && !instance.takes_volumes && offer("Add a disk…", OPERATOR, () => addDialog(instance)),
+        actions: canChange && !instance.takes_volumes &&
+          buttonIfAllowed("Add a disk…", OPERATOR, () => addDialog(instance)),
       },
       table(disks, "volume_id", {
         Disk: ({ volume_id }) => volume_id || "Root disk",
@@ -52,15 +53,15 @@ export function disksView(instance) {
 }
 
 /** @param {Detail} instance */
-const runs = ({ state }) => state !== "stopped";
+const needsRestart = ({ state }) => state !== "stopped";
 
 /** @param {Detail} instance */
-const restartNote = (instance) => runs(instance) && h("p", null, h("b", null, "The VM restarts."));
+const restartNote = (instance) => needsRestart(instance) && h("p", null, h("b", null, "The VM restarts."));
 
 /** @param {Detail} instance */
 function addDialog(instance) {
-  const values = typedOf(instance);
-  actDialog(instance, "set", {
+  const values = formValuesOf(instance);
+  actionDialog(instance, "set", {
     title: `Add a disk to ${wording.nameOf(instance)}`,
     button: "Add",
     content: () => [
@@ -68,37 +69,39 @@ function addDialog(instance) {
       restartNote(instance),
       quiet("The disk is empty, and must be formatted in the guest."),
     ],
-    body: () => ({ ...changeBody(instance, values), ...filled({ restart: runs(instance) }) }),
+    body: () => ({ ...changeBody(instance, values), ...nonEmpty({ restart: needsRestart(instance) }) }),
   });
 }
 
 /** @param {Detail} instance @param {Disk} disk */
 function growDialog(instance, { volume_id, size_bytes }) {
-  const values = typedOf(instance), name = volume_id ? `size of ${volume_id}` : "disk_bytes", before = values[name];
-  actDialog(instance, "set", {
+  // `changeBody` reads the new size from the field of this name.
+  const name = volume_id ? `size of ${volume_id}` : "disk_bytes";
+  const values = formValuesOf(instance), before = values[name];
+  actionDialog(instance, "set", {
     title: `Grow ${volume_id || "the root disk"} of ${wording.nameOf(instance)}`,
     button: "Grow",
     content: () => [
       h("p", null, `It has ${size(size_bytes)}, and cannot shrink again.`),
       field("New size", values, name, { required: true }),
-      runs(instance) && checkbox("Restart the VM for it; most hosts do not need that", values, "restart"),
+      needsRestart(instance) && checkbox("Restart the VM for it; most hosts do not need that", values, "restart"),
       quiet("Afterwards, extend its file system in the guest."),
     ],
-    body: () => ({ ...changeBody(instance, values), ...filled({ restart: values.restart }) }),
+    body: () => ({ ...changeBody(instance, values), ...nonEmpty({ restart: values.restart }) }),
     isReady: () => values[name].trim() !== before,
   });
 }
 
 /** @param {Detail} instance @param {Disk} disk */
 const deleteDialog = (instance, { volume_id, size_bytes }) =>
-  actDialog(instance, "set", {
+  actionDialog(instance, "set", {
     title: `Delete the disk ${volume_id} of ${wording.nameOf(instance)}`,
     button: "Delete",
     content: () => [
       h("p", null, h("b", null, `Everything on this disk of ${size(size_bytes)} is lost.`)),
-      protection(instance) || restartNote(instance),
+      protectionAlert(instance) || restartNote(instance),
     ],
-    body: () => ({ remove_volumes: [volume_id], ...filled({ restart: runs(instance) }) }),
+    body: () => ({ remove_volumes: [volume_id], ...nonEmpty({ restart: needsRestart(instance) }) }),
     isReady: () => !instance.protected,
     destroys: () => !instance.protected,
   });

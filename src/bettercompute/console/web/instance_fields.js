@@ -1,7 +1,7 @@
 // @ts-check
 /** The fields that several forms of instances have. */
 import { shortModel } from "./bookings.js";
-import { choice, field, fields } from "./dialog.js";
+import { choice, field, fieldRow } from "./dialog.js";
 import { LIMITS } from "./instance_request.js";
 import { hosts } from "./instances.js";
 import { quiet } from "./lists.js";
@@ -10,7 +10,7 @@ import { quiet } from "./lists.js";
 
 /** @param {Values} values @param {Values} [props] */
 export const sizeFields = (values, props = {}) =>
-  fields(
+  fieldRow(
     field("vCPUs", values, "vcpus", { inputmode: "numeric", ...props }),
     field("Memory", values, "memory_bytes", props),
     field("Disk", values, "disk_bytes", { placeholder: "10GiB", ...props }),
@@ -19,8 +19,8 @@ export const sizeFields = (values, props = {}) =>
 /** Shown where a host of instances has whole GPUs. @param {Values} values */
 export function gpuFields(values) {
   const gpus = [...hosts.items.values()].flatMap((host) => host.enabled && host.runtimes.length ? host.gpus : []);
-  const models = [...new Set(gpus.filter((one) => !one.parent_id).map((one) => one.model))].sort();
-  return models.length > 0 && fields(
+  const models = [...new Set(gpus.filter((gpu) => !gpu.parent_id).map((gpu) => gpu.model))].sort();
+  return models.length > 0 && fieldRow(
     field("GPUs", values, "gpus", { inputmode: "numeric", placeholder: "none" }),
     choice("GPU model", values, "gpu_model", [
       { value: "", text: "any" },
@@ -57,5 +57,5 @@ export function limitFields(values) {
   const all = Object.entries(LIMITS).map(([name, { label, hint }]) =>
     field(label, values, name, { placeholder: hint })
   );
-  return [fields(...all.slice(0, 3)), fields(...all.slice(3))];
+  return [fieldRow(...all.slice(0, 3)), fieldRow(...all.slice(3))];
 }

@@ -2,9 +2,9 @@
 /** What may reach an instance, with the dialogs that the portal shares, and what it may not send. */
 import { chooseFirewallsDialog, ownRulesDialog, sshTunnelDialog } from "./firewall_dialogs.js";
 import { openPorts } from "./firewall_rules.js";
-import { offer } from "./frame.js";
-import { entries } from "./inputs.js";
-import { actDialog, OPERATOR, wording } from "./instance_dialog.js";
+import { buttonIfAllowed } from "./frame.js";
+import { splitList } from "./inputs.js";
+import { actionDialog, OPERATOR, wording } from "./instance_dialog.js";
 import { denyField, reasonField } from "./instance_fields.js";
 import { instanceCommand } from "./instance_request.js";
 import { facts, quiet } from "./lists.js";
@@ -13,12 +13,13 @@ import { panel } from "./parts.js";
 /** @typedef {import("./instance_dialog.js").Detail} Detail */
 
 /** @param {Detail} instance */
-export const outboundButton = (instance) => offer("Block outbound ports…", OPERATOR, () => outboundDialog(instance));
+export const outboundButton = (instance) =>
+  buttonIfAllowed("Block outbound ports…", OPERATOR, () => outboundDialog(instance));
 
 /** @param {Detail} instance */
 function outboundDialog(instance) {
   const values = { deny_out: instance.deny_out.join(", "), why: "" };
-  actDialog(instance, "set", {
+  actionDialog(instance, "set", {
     title: `Block outbound ports of ${wording.nameOf(instance)}`,
     button: "Save",
     content: () => [
@@ -26,9 +27,9 @@ function outboundDialog(instance) {
       denyField(values),
       reasonField(values),
     ],
-    body: () => ({ deny_out: entries(values.deny_out) }),
+    body: () => ({ deny_out: splitList(values.deny_out) }),
     why: () => values.why.trim(),
-    isReady: () => entries(values.deny_out).join() !== instance.deny_out.join(),
+    isReady: () => splitList(values.deny_out).join() !== instance.deny_out.join(),
   });
 }
 
@@ -37,9 +38,17 @@ export function firewallPanel(instance) {
   const { instance_id, inbound, firewalls, allow, deny_out, ssh_host_only } = instance;
   const options = { command: (/** @type {any} */ body) => instanceCommand("set", instance_id, body) };
   const actions = [
-    !firewalls.length && offer("Edit rules…", OPERATOR, () => ownRulesDialog(instance, options)),
-    offer("Choose firewalls…", { ...OPERATOR, whole: true }, () => chooseFirewallsDialog(instance, options)),
-    offer(`${ssh_host_only ? "Unblock" : "Block"} direct SSH…`, OPERATOR, () => sshTunnelDialog(instance, options)),
+    !firewalls.length && buttonIfAllowed("Edit rules…", OPERATOR, () => ownRulesDialog(instance, options)),
+    buttonIfAllowed(
+      "Choose firewalls…",
+      { ...OPERATOR, unscoped: true },
+      () => chooseFirewallsDialog(instance, options),
+    ),
+    buttonIfAllowed(
+      `${ssh_host_only ? "Unblock" : "Block"} direct SSH…`,
+      OPERATOR,
+      () => sshTunnelDialog(instance, options),
+    ),
     outboundButton(instance),
   ];
   return panel(

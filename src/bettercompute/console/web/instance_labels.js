@@ -1,21 +1,21 @@
 // @ts-check
 /** An instance's title and labels. */
-import { ask } from "./api.js";
+import { callApi } from "./api.js";
 import { field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { ownLabels, pathOf, wording } from "./instance_dialog.js";
+import { instancePath, userLabels, wording } from "./instance_dialog.js";
 import { quiet } from "./lists.js";
 import { shellLine } from "./run_request.js";
 
 /** @param {Record<string, string>} labels */
-const written = (labels) => Object.entries(labels).map((pair) => pair.join("="));
+const asLines = (labels) => Object.entries(labels).map((pair) => pair.join("="));
 
 /** @param {Record<string, string>} labels */
 export const labelList = (labels) =>
-  Object.keys(labels).length > 0 && written(labels).map((one) => h("div", null, one));
+  Object.keys(labels).length > 0 && asLines(labels).map((text) => h("div", null, text));
 
 /** One on each line, because a value may have commas and spaces. @param {string} text */
-const labelsIn = (text) =>
+const parseLabelLines = (text) =>
   new Map(
     text.split("\n").filter((line) => line.trim()).map((line) => {
       const [key, ...value] = line.split("=");
@@ -26,11 +26,11 @@ const labelsIn = (text) =>
 
 /** @param {import("./instance_dialog.js").Detail} instance */
 export function labelsDialog(instance) {
-  const values = { title: instance.title, labels: written(Object.fromEntries(ownLabels(instance))).join("\n") };
-  const before = JSON.stringify(values), had = labelsIn(values.labels);
+  const values = { title: instance.title, labels: asLines(Object.fromEntries(userLabels(instance))).join("\n") };
+  const before = JSON.stringify(values), had = parseLabelLines(values.labels);
   /** Only what differs, so that it undoes nothing that the customer has changed meanwhile. */
   function body() {
-    const wanted = labelsIn(values.labels);
+    const wanted = parseLabelLines(values.labels);
     return {
       title: values.title === instance.title ? undefined : values.title.trim(),
       set: Object.fromEntries([...wanted].filter(([key, value]) => had.get(key) !== value)),
@@ -49,10 +49,10 @@ export function labelsDialog(instance) {
       const { title, set, remove } = body();
       return shellLine([
         ...["better-compute", "instances", "label", instance.instance_id],
-        ...[...written(set), ...remove.map((key) => `${key}-`)],
+        ...[...asLines(set), ...remove.map((key) => `${key}-`)],
         ...title === undefined ? [] : ["--title", title],
       ]);
     },
-    submit: () => ask(`${pathOf(instance)}/labels`, { method: "PATCH", body: body() }),
+    submit: () => callApi(`${instancePath(instance)}/labels`, { method: "PATCH", body: body() }),
   });
 }

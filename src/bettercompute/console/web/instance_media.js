@@ -1,18 +1,27 @@
 // @ts-check
 /** An instance's CD drives. A page that shows them draws again at the API's `change`, and includes `dialogView()`. */
-import { ask, read } from "./api.js";
-import { attempt, checkbox, choice } from "./dialog.js";
+import { callApi, read } from "./api.js";
+import { checkbox, choice, runAction } from "./dialog.js";
 import { h } from "./dom.js";
-import { refusal } from "./frame.js";
-import { actDialog, canBoot, filled, isOn, OPERATOR, pathOf, shutdownFields, wording } from "./instance_dialog.js";
-import { isoCharge } from "./licences.js";
-import { mark, missing, quiet, withCode } from "./lists.js";
+import { isAllowed } from "./frame.js";
+import {
+  actionDialog,
+  canBoot,
+  instancePath,
+  isOn,
+  nonEmpty,
+  OPERATOR,
+  shutdownFields,
+  wording,
+} from "./instance_dialog.js";
+import { isoChargeOf } from "./licences.js";
+import { loadingOrError, quiet, stateDot, withCode } from "./lists.js";
 
 /** @typedef {import("./instance_dialog.js").Detail} Detail */
 /** An image as `GET /v1/images` lists it. @typedef {Record<string, any>} Image */
 
 const DRIVES = [0, 1];
-const BOOTS = "It boots the ISO before its disk until you stop or restart it.";
+const BOOTS_NOTE = "It boots the ISO before its disk until you stop or restart it.";
 /** By the instance's reason. @type {Map<string, [string, string]>} */
 const DOWNLOADS = new Map([
   ["iso-pending", ["waiting", "A CD drive is not ready yet"]],
@@ -30,7 +39,7 @@ export const isosOf = (owner) =>
 export const imageOption = ({ name, title }) => ({ value: name, text: title ? `${title} (${name})` : name });
 
 /** @param {Detail} instance */
-const mayChange = (instance) => canBoot(instance) && !refusal(OPERATOR);
+const mayChange = (instance) => canBoot(instance) && isAllowed(OPERATOR);
 
 /** Both drives, with the buttons that the token may press. @param {Detail} instance */
 export const drivesView = (instance) =>
@@ -53,7 +62,7 @@ function driveView(instance, drive) {
     ),
     mayChange(instance) && [
       button(name ? "Change…" : "Insert…", () => insertDialog(instance, drive)),
-      name && button("Eject", () => attempt(() => putIn(instance, drive, ""))),
+      name && button("Eject", () => runAction(() => changeDrive(instance, drive, ""))),
       name && isFirst && button(`${bootVerb(instance)} from this ISO…`, () => bootDialog(instance)),
     ],
   );
@@ -64,7 +73,7 @@ export function downloadNote({ state, reason, message }) {
   const [sign, headline] = DOWNLOADS.get(reason) ?? [];
   return sign &&
     [
-      mark(sign),
+      stateDot(sign),
       headline,
       state === "failed" && `. Eject it, and the ${wording.noun} starts.`,
       quiet(withCode(message)),
@@ -82,7 +91,7 @@ export function driverHint({ os, devices, isos, from_iso, boots_iso }) {
 }
 
 /** @param {Detail} instance @param {number} drive @param {string} name */
-const withIso = ({ isos }, drive, name) => DRIVES.map((one) => one === drive ? name : isos[one] ?? "");
+const withIso = ({ isos }, drive, name) => DRIVES.map((index) => index === drive ? name : isos[index] ?? "");
 
 /** @type {Promise<unknown>} */
 let lastChange = Promise.resolve();
@@ -90,10 +99,10 @@ let lastChange = Promise.resolve();
 /** A request names the media of both drives. So it waits for the one before it, and reads the other drive first: two
  * quick ejects would otherwise insert one ISO again.
  * @param {Detail} instance @param {number} drive @param {string} name */
-const putIn = (instance, drive, name, restart = false) =>
+const changeDrive = (instance, drive, name, restart = false) =>
   lastChange = lastChange.catch(() => {}).then(async () => {
-    const body = { isos: withIso(await ask(pathOf(instance)), drive, name), restart };
-    await ask(`${pathOf(instance)}/media`, { method: "POST", body });
+    const body = { isos: withIso(await callApi(instancePath(instance)), drive, name), restart };
+    await callApi(`${instancePath(instance)}/media`, { method: "POST", body });
   });
 
 /** @param {Detail} instance */
@@ -101,18 +110,18 @@ const bootVerb = (instance) => isOn(instance) || instance.state === "starting" ?
 
 /** @param {Detail} instance @param {Record<string, any>} values */
 const bootFields = (instance, values) => [
-  bootVerb(instance) === "Restart" ? shutdownFields(instance, values, BOOTS) : h("p", null, BOOTS),
+  bootVerb(instance) === "Restart" ? shutdownFields(instance, values, BOOTS_NOTE) : h("p", null, BOOTS_NOTE),
   instance.secure_boot && quiet("Secure Boot is on, so only an ISO with a signed boot loader starts."),
 ];
 
 /** @param {Detail} instance */
 function bootDialog(instance) {
   const values = { boot_iso: instance.isos[0], force: false }, verb = bootVerb(instance);
-  actDialog(instance, verb.toLowerCase(), {
+  actionDialog(instance, verb.toLowerCase(), {
     title: `${verb} ${wording.nameOf(instance)} from ${values.boot_iso}`,
     button: verb,
     content: () => bootFields(instance, values),
-    body: () => filled(values),
+    body: () => nonEmpty(values),
   });
 }
 
@@ -121,17 +130,17 @@ export function insertDialog(instance, drive = 0) {
   const values = { iso: instance.isos[drive] ?? "", boots: false, force: false }, verb = bootVerb(instance);
   const needsRestart = !instance.isos.length && verb === "Restart";
   const chosen = () => isosOf(instance.owner).find(({ name }) => name === values.iso);
-  actDialog(instance, () => values.boots ? verb.toLowerCase() : "media", {
+  actionDialog(instance, () => values.boots ? verb.toLowerCase() : "media", {
     title: `Insert an ISO into drive ${drive + 1} of ${wording.nameOf(instance)}`,
     button: () => values.boots || needsRestart ? `Insert and ${verb.toLowerCase()}` : "Insert",
     content() {
-      if (!readIsos().value) return missing(readIsos());
+      if (!readIsos().value) return loadingOrError(readIsos());
       const isos = isosOf(instance.owner);
       if (!isos.length) return quiet(wording.noIso);
       if (!chosen()) values.iso = (isos.find(({ name }) => !instance.isos.includes(name)) ?? isos[0]).name;
       return [
         choice("ISO file", values, "iso", isos.map(imageOption)),
-        isoCharge(instance, chosen()).note,
+        isoChargeOf(instance, chosen()).note,
         drive === 0 && checkbox(`${verb} from it`, values, "boots"),
         values.boots
           ? bootFields(instance, values)
@@ -140,9 +149,10 @@ export function insertDialog(instance, drive = 0) {
     },
     body: () =>
       values.boots
-        ? filled({ boot_iso: values.iso, force: values.force })
-        : filled({ isos: withIso(instance, drive, values.iso), restart: needsRestart }),
-    send: (path, options) => values.boots ? ask(path, options) : putIn(instance, drive, values.iso, needsRestart),
-    isReady: () => Boolean(chosen()) && isoCharge(instance, chosen()).isKnown,
+        ? nonEmpty({ boot_iso: values.iso, force: values.force })
+        : nonEmpty({ isos: withIso(instance, drive, values.iso), restart: needsRestart }),
+    send: (path, options) =>
+      values.boots ? callApi(path, options) : changeDrive(instance, drive, values.iso, needsRestart),
+    isReady: () => Boolean(chosen()) && isoChargeOf(instance, chosen()).isKnown,
   });
 }

@@ -1,13 +1,13 @@
 // @ts-check
 /** An instance's tab Networking: its IP addresses, its firewall, and its private networks. */
-import { addressName, blockButton, liftButton, replaceButton } from "./address_acts.js";
-import { customerAddress } from "./customer_names.js";
+import { addressName, liftButton, nullRouteButton, replaceButton } from "./address_acts.js";
+import { customerUrl } from "./customer_names.js";
 import { h } from "./dom.js";
-import { refusal } from "./frame.js";
+import { isAllowed } from "./frame.js";
 import { firewallPanel } from "./instance_firewall.js";
-import { query, quiet, readAll, table } from "./lists.js";
+import { quiet, readAllPages, table, withQuery } from "./lists.js";
 import { macAddressesOf } from "./mac_addresses.js";
-import { badge, inlineCopy, loaded, panel } from "./parts.js";
+import { badge, inlineCopy, panel, whenLoaded } from "./parts.js";
 import { reverseName, reverseNameButton } from "./reverse_dns.js";
 
 /** @typedef {import("./instance_dialog.js").Detail} Detail */
@@ -16,15 +16,18 @@ import { reverseName, reverseNameButton } from "./reverse_dns.js";
 /** @param {Detail} instance */
 export function networkingView(instance) {
   const { instance_id, network, dhcp, ports, private_networks, owner } = instance;
-  const isWhole = !refusal({ whole: true });
-  const manage = isWhole && owner &&
-    h("a", { class: "button", href: `${customerAddress(owner)}&tab=networks` }, "Customer's networks");
+  const isUnscoped = isAllowed({ unscoped: true });
+  const manage = isUnscoped && owner &&
+    h("a", { class: "button", href: `${customerUrl(owner)}&tab=networks` }, "Customer's networks");
   return [
     panel(
       "IP addresses",
       { lead: `In the network ${network}${dhcp ? ", with DHCP" : ""}.`, actions: manage },
-      isWhole
-        ? loaded(readAll(query("/v1/reverse-dns", { instance_id })), (records) => addressTable(instance, records))
+      isUnscoped
+        ? whenLoaded(
+          readAllPages(withQuery("/v1/reverse-dns", { instance_id })),
+          (records) => addressTable(instance, records),
+        )
         : addressTable(instance, null),
     ),
     firewallPanel(instance),
@@ -32,7 +35,7 @@ export function networkingView(instance) {
       "Forwarded ports",
       {},
       table(
-        ports.map((/** @type {Values} */ one) => ({ ...one, inside: `${one.protocol}/${one.guest_port}` })),
+        ports.map((/** @type {Values} */ port) => ({ ...port, inside: `${port.protocol}/${port.guest_port}` })),
         "inside",
         {
           "Public address": ({ address, port }) => inlineCopy(`${address}:${port}`),
@@ -52,11 +55,11 @@ export function networkingView(instance) {
   ];
 }
 
-/** Its addresses with their kinds. Only public ones have a record, and an IPv6 prefix has one for each name in it.
+/** Its addresses with their kinds. Only a public one has a reverse DNS record, and an IPv6 prefix may have several.
  * @param {Detail} instance @param {Values[] | null} records null: the token cannot read them */
 function rowsOf({ addresses, floating_addresses }, records) {
   /** @param {string} address */
-  const recordOf = (address) => records?.find((one) => one.address === address || one.prefix === address);
+  const recordOf = (address) => records?.find((record) => record.address === address || record.prefix === address);
   /** @param {string} address */
   const ownKind = (address) =>
     `${records ? recordOf(address) ? "Public " : "Private " : ""}IPv${address.includes(":") ? 6 : 4}`;
@@ -66,7 +69,7 @@ function rowsOf({ addresses, floating_addresses }, records) {
       { address, name, ordered },
     ) => ({ address, kind: ordered ? "Extra IPv4, ordered with the VM" : `Floating IP ${name}` })),
   ].map((row) => ({ ...row, record: recordOf(row.address) }));
-  const others = (records ?? []).filter((one) => !rows.some(({ record }) => record === one));
+  const others = (records ?? []).filter((other) => !rows.some(({ record }) => record === other));
   return [...rows, ...others.map((record) => ({ address: record.address, kind: `In ${record.prefix}`, record }))];
 }
 
@@ -80,7 +83,7 @@ function addressTable(instance, records) {
     );
   /** @param {Values} row */
   function kind({ address, kind, record, isPrimary }) {
-    const binding = bindings.find((one) => one.address === address);
+    const binding = bindings.find((candidate) => candidate.address === address);
     return [
       kind,
       isPrimary && address.includes(":") && record && quiet(record.prefix),
@@ -94,7 +97,7 @@ function addressTable(instance, records) {
       { class: "acts wraps" },
       row.record && [
         reverseNameButton(row.record),
-        blockOf(row) ? liftButton(blockOf(row).prefix) : blockButton(row.record.address),
+        blockOf(row) ? liftButton(blockOf(row).prefix) : nullRouteButton(row.record.address),
         row.isPrimary && replaceButton(instance, row.address),
       ],
     );

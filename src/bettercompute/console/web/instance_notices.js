@@ -2,14 +2,14 @@
 /** What needs attention on an instance's page, each with the buttons that resolve it. */
 import { addressName, liftButton } from "./address_acts.js";
 import { read } from "./api.js";
-import { customerAddress } from "./customer_names.js";
+import { customerUrl } from "./customer_names.js";
 import { h } from "./dom.js";
-import { offer, refusal } from "./frame.js";
-import { actButton, keepDiskButton, workflowNoun } from "./instance_acts.js";
-import { isBusy, isGone, OPERATOR } from "./instance_dialog.js";
+import { buttonIfAllowed, isAllowed } from "./frame.js";
+import { actionButton, keepDiskButton, workflowNoun } from "./instance_acts.js";
+import { hasOpenWorkflow, isGone, OPERATOR } from "./instance_dialog.js";
 import { downloadNote } from "./instance_media.js";
-import { platformFix } from "./instance_platform.js";
-import { query, withCode } from "./lists.js";
+import { platformFixButton } from "./instance_platform.js";
+import { withCode, withQuery } from "./lists.js";
 import { macAddressesOf } from "./mac_addresses.js";
 import { cancelChangeDialog, pendingList, pendingOrder } from "./paid_changes.js";
 import { notice } from "./parts.js";
@@ -30,14 +30,18 @@ const STEPS = {
 
 /** @param {Detail} instance */
 export function notices(instance) {
-  const all = isGone(instance)
-    ? [instance.state === "deleting" && hostOffline(instance)]
-    : [hostOffline(instance), trouble(instance), paidChange(instance), work(instance), ...conditions(instance)];
+  const all = isGone(instance) ? [instance.state === "deleting" && hostOffline(instance)] : [
+    hostOffline(instance),
+    troubleNotice(instance),
+    paidChange(instance),
+    workNotice(instance),
+    ...conditionNotices(instance),
+  ];
   return all.some(Boolean) && h("div", { key: "notices", class: "part" }, all);
 }
 
 /** @param {import("./parts.js").Tone} tone @param {string} headline @param {any} text @param {...any} buttons */
-const says = (tone, headline, text, ...buttons) =>
+const noticeWith = (tone, headline, text, ...buttons) =>
   notice(tone, h("div", { class: "apart" }, h("p", null, h("b", null, headline), " ", text), actions(buttons)));
 
 /** @param {any[]} buttons */
@@ -53,20 +57,20 @@ const linkTo = (name, href) => h("a", { class: "button", href }, name);
 const hostLink = ({ node_id }) => linkTo(`Open the host ${node_id}`, `/console/nodes/${node_id}`);
 
 /** @param {Detail} instance */
-const accountLink = ({ owner }) => linkTo("Open the customer", customerAddress(owner));
+const accountLink = ({ owner }) => linkTo("Open the customer", customerUrl(owner));
 
 /** @param {Detail} instance */
 const hostOffline = (instance) =>
-  instance.host_away_since && instance.state !== "lost" && says(
+  instance.host_away_since && instance.state !== "lost" && noticeWith(
     "bad",
     `Its host has been offline since ${clock(instance.host_away_since)}.`,
     "The VM may still be running, and changes wait for the host. If the host is dead, recover the VM on another one.",
-    actButton(instance, "recover"),
+    actionButton(instance, "recover"),
     hostLink(instance),
   );
 
 /** What its host reports. @param {Detail} instance */
-function trouble(instance) {
+function troubleNotice(instance) {
   const { state, reason, message } = instance, download = downloadNote(instance);
   if (state === "importing") return importing(instance);
   if (download) return notice(reason === "iso-pending" ? "busy" : "bad", h("div", null, download));
@@ -75,22 +79,22 @@ function trouble(instance) {
       sentence(message),
       "Recovery creates it again on another host, from its newest backup if it has one.",
     ];
-    return says("bad", "This VM is lost.", text, actButton(instance, "recover"), hostLink(instance));
+    return noticeWith("bad", "This VM is lost.", text, actionButton(instance, "recover"), hostLink(instance));
   }
   if (reason === "guest-frozen") {
     const text = "A backup or snapshot may have left its file systems frozen, so that it cannot write. " +
       "If it hangs, force a restart.";
-    return says("bad", "The guest may be frozen.", text, actButton(instance, "forceRestart"));
+    return noticeWith("bad", "The guest may be frozen.", text, actionButton(instance, "forceRestart"));
   }
-  // `conditions` has this one, which outlasts the reason.
+  // `conditionNotices` reports a failed freeze, from a flag that outlasts the reason.
   if (reason === "freeze-failed" || !reason && !message) return null;
   const text = [sentence(message), reason && ["Code: ", h("code", null, reason)]];
   if (reason.startsWith("disk-full")) {
-    return says("bad", "The VM is paused until its storage has free space.", text, hostLink(instance));
+    return noticeWith("bad", "The VM is paused until its storage has free space.", text, hostLink(instance));
   }
-  if (state !== "failed") return says("warn", "Its host reports:", text);
-  const fix = platformFix(instance) || keepDiskButton(instance);
-  return says("bad", "The VM has failed.", text, fix, hostLink(instance));
+  if (state !== "failed") return noticeWith("warn", "Its host reports:", text);
+  const fix = platformFixButton(instance) || keepDiskButton(instance);
+  return noticeWith("bad", "The VM has failed.", text, fix, hostLink(instance));
 }
 
 /** @param {Detail} instance */
@@ -100,7 +104,7 @@ function importing({ imported, reason, message }) {
     : reason
     ? "Its host does not have its disks. Fix that, or delete it and import it again."
     : "Its host is creating the empty disks.";
-  return says(reason ? "bad" : "busy", "The import is not finished.", [sentence(message), withCode(next)]);
+  return noticeWith(reason ? "bad" : "busy", "The import is not finished.", [sentence(message), withCode(next)]);
 }
 
 /** A refusal's last clause, if that names a command. The page has a button for it. */
@@ -108,14 +112,14 @@ const COMMAND_ADVICE = /[:;] [^:;]*`better-compute .*$/;
 
 /** What staff can do about a paid change, by what holds it up.
  * @param {Detail} instance @param {Record<string, string>} order @returns {any[]} advice, and then buttons */
-function remedy(instance, { reason, message }) {
-  // A full host keeps its code, also if only a quota keeps the VM from leaving it.
+function fixFor(instance, { reason, message }) {
+  // If a quota keeps the VM from leaving a full host, the reason still names the host. Only the message tells.
   switch (message.includes("It cannot migrate: the quota ") ? "over-quota" : reason) {
     case "no-free-capacity":
     case "cannot-migrate":
       return [
         "Migrate the VM to a host with enough free capacity, or free some on its own host.",
-        actButton(instance, "migrate"),
+        actionButton(instance, "migrate"),
         hostLink(instance),
       ];
     case "no-free-address":
@@ -124,7 +128,7 @@ function remedy(instance, { reason, message }) {
     case "limit-reached":
       return [
         "Raise the customer's quota.",
-        linkTo("Open the quotas", `${customerAddress(instance.owner)}&tab=quotas`),
+        linkTo("Open the quotas", `${customerUrl(instance.owner)}&tab=quotas`),
       ];
     case "customer-suspended":
     case "spending-limit-reached":
@@ -136,9 +140,9 @@ function remedy(instance, { reason, message }) {
     case "image-unusable":
       return ["Check the image that the shop has sold.", linkTo("Open the images", "/console/images")];
     case "in-use":
-      return ["", actButton(instance, "rebuild")];
+      return ["", actionButton(instance, "rebuild")];
     case "instance-protected":
-      return ["", actButton(instance, "unprotect")];
+      return ["", actionButton(instance, "unprotect")];
     default:
       return [""];
   }
@@ -148,7 +152,7 @@ function remedy(instance, { reason, message }) {
 function paidChange(instance) {
   const order = pendingOrder(instance);
   if (!order) return null;
-  const isBlocked = order.state === "blocked", [advice, ...buttons] = remedy(instance, order);
+  const isBlocked = order.state === "blocked", [advice, ...buttons] = fixFor(instance, order);
   return notice(
     isBlocked ? "bad" : "busy",
     h(
@@ -172,57 +176,63 @@ function paidChange(instance) {
         : advice && [h("b", null, "What to do: "), advice, " The change then follows within a minute."],
       (!isBlocked || advice) && instance.pending_change.may_restart && " The VM may restart for it.",
     ),
-    actions([...buttons, offer("Cancel the change…", OPERATOR, () => cancelChangeDialog(instance, order))]),
+    actions([...buttons, buttonIfAllowed("Cancel the change…", OPERATOR, () => cancelChangeDialog(instance, order))]),
   );
 }
 
 /** The backup, migration or restore that runs, or the last one if it has gone wrong. @param {Detail} instance */
-function work(instance) {
+function workNotice(instance) {
   if (instance.rebuilding && instance.state === "starting") {
     const isRestore = instance.image !== instance.system_image;
-    return says("busy", `${isRestore ? "Restoring the backup" : "Installing"} ${instance.image}.`, "");
+    return noticeWith("busy", `${isRestore ? "Restoring the backup" : "Installing"} ${instance.image}.`, "");
   }
   if (!instance.workflow) return null;
   const { type, state, step, reason, message, started_at, ended_at, disks, disks_copied } = instance.workflow;
   const { live, percent } = instance.workflow, noun = workflowNoun(type);
   if (state === "failed") {
-    const again = actButton(instance, type === "move" ? "migrate" : "backUp");
-    return says("bad", `The ${noun} failed at ${clock(ended_at)}.`, sentence(message || reason), again);
+    const again = actionButton(instance, type === "move" ? "migrate" : "backUp");
+    return noticeWith("bad", `The ${noun} failed at ${clock(ended_at)}.`, sentence(message || reason), again);
   }
-  if (!isBusy(instance)) {
+  if (!hasOpenWorkflow(instance)) {
     return state === "succeeded" && message &&
-      says("plain", `The ${noun} finished at ${clock(ended_at)}.`, sentence(message));
+      noticeWith("plain", `The ${noun} finished at ${clock(ended_at)}.`, sentence(message));
   }
   const copied = step === "copying" && disks > 1 ? ` ${disks_copied} of ${disks} are done.` : "";
   const steps = {
     ...STEPS,
     ...live && { copying: `${percent} % is copied.`, starting: "The new host is taking over." },
   };
-  return says(
+  return noticeWith(
     "busy",
     `A ${live ? "live " : ""}${noun} has been running since ${clock(started_at)}.`,
     [new Map(Object.entries(steps)).get(step), copied, " ", sentence(message)],
-    actButton(instance, "cancelWork"),
+    actionButton(instance, "cancelWork"),
   );
 }
 
-/** Only the account's own suspension can end that of its instances. @param {Detail} instance */
+/** A VM that is suspended with its whole account resumes only with it, so that notice leads to the customer.
+ * @param {Detail} instance */
 function suspension(instance) {
   const { owner, shop_billed } = instance;
-  const accounts = owner && !refusal({ whole: true }) && read(query("/v1/customers", { name: owner })).value;
+  const accounts = owner && isAllowed({ unscoped: true }) && read(withQuery("/v1/customers", { name: owner })).value;
   if (accounts && accounts.items[0]?.state === "suspended") {
-    return says("warn", "This VM is suspended.", "Its customer's whole account is suspended.", accountLink(instance));
+    return noticeWith(
+      "warn",
+      "This VM is suspended.",
+      "Its customer's whole account is suspended.",
+      accountLink(instance),
+    );
   }
   const text = `The customer cannot start or change it.${shop_billed ? " Check the shop for an unpaid invoice." : ""}`;
-  return says("warn", "This VM is suspended.", text, actButton(instance, "unsuspend"));
+  return noticeWith("warn", "This VM is suspended.", text, actionButton(instance, "unsuspend"));
 }
 
-/** What lasts for a while. @param {Detail} instance */
-function conditions(instance) {
+/** The notices about lasting states, such as a suspension or a null route. @param {Detail} instance */
+function conditionNotices(instance) {
   const { state, rescue_image, throttle_bits_per_second: bits } = instance;
   return [
     ...instance.blocks.map((/** @type {any} */ { prefix, reason, until }) =>
-      says(
+      noticeWith(
         "bad",
         `${addressName(prefix)} is null-routed.`,
         [
@@ -233,49 +243,53 @@ function conditions(instance) {
       )
     ),
     instance.suspended && suspension(instance),
-    instance.backup_overdue && says(
+    instance.backup_overdue && noticeWith(
       "warn",
       `Its backup has been overdue since ${clock(instance.backup_due_at)}.`,
       sentence(instance.backup_problem),
-      actButton(instance, "backUp"),
-      !refusal({ whole: true }) && linkTo("Open the backup plans", "/console/backups"),
+      actionButton(instance, "backUp"),
+      isAllowed({ unscoped: true }) && linkTo("Open the backup plans", "/console/backups"),
     ),
-    instance.freeze_failed && instance.reason !== "guest-frozen" && says(
+    instance.freeze_failed && instance.reason !== "guest-frozen" && noticeWith(
       "warn",
       "Freezing its file systems has failed.",
       "Its backups and snapshots are now taken without that, so they are like a disk after a power cut.",
-      actButton(instance, "freeze"),
+      actionButton(instance, "freeze"),
     ),
     state === "running" && instance.from_iso && instance.isos[0] === instance.image &&
-    says("busy", "The installer is inserted.", "Press Screen to install the system, and eject the ISO afterwards."),
+    noticeWith(
+      "busy",
+      "The installer is inserted.",
+      "Press Screen to install the system, and eject the ISO afterwards.",
+    ),
     state === "off" &&
-    says("plain", "The guest has powered itself off.", "It stays off until it is started or its host boots."),
-    rescue_image && says(
+    noticeWith("plain", "The guest has powered itself off.", "It stays off until it is started or its host boots."),
+    rescue_image && noticeWith(
       "warn",
       "This VM is in rescue mode.",
       `It boots ${rescue_image}, with its own disks attached.`,
-      actButton(instance, "endRescue"),
+      actionButton(instance, "endRescue"),
     ),
-    bits > 0 && says(
+    bits > 0 && noticeWith(
       "warn",
       `Its speed is limited to ${speed(bits)}.`,
       "The included traffic is used up. The limit ends when that resets, or with a plan that includes more.",
-      actButton(instance, "resetTraffic"),
-      actButton(instance, "changePlan"),
+      actionButton(instance, "resetTraffic"),
+      actionButton(instance, "changePlan"),
     ),
-    instance.left_over && says(
+    instance.left_over && noticeWith(
       "plain",
       "A migration or a recovery has left this copy behind.",
       "It costs nothing until it is started. Delete it when nobody needs its data.",
-      actButton(instance, "delete"),
+      actionButton(instance, "delete"),
     ),
     ...macAddressesOf(instance.instance_id).map(({ address, problem }) =>
       problem &&
-      says(
+      noticeWith(
         "warn",
         `The upstream may drop the packets of ${address}.`,
         sentence(problem),
-        actButton(instance, "migrate"),
+        actionButton(instance, "migrate"),
       )
     ),
   ];

@@ -3,9 +3,9 @@
 import { read } from "./api.js";
 import { customerLink } from "./customer_names.js";
 import { h } from "./dom.js";
-import { asked, refusal } from "./frame.js";
+import { isAllowed, urlParam } from "./frame.js";
 import { activityView } from "./instance_activity.js";
-import { instanceActs } from "./instance_acts.js";
+import { instanceActions } from "./instance_acts.js";
 import { backupsView } from "./instance_backups.js";
 import { isGone } from "./instance_dialog.js";
 import { disksView } from "./instance_disks.js";
@@ -16,7 +16,7 @@ import { snapshotsView } from "./instance_snapshots.js";
 import { statusBadge } from "./instance_status.js";
 import { usageView } from "./instance_usage.js";
 import "./instance_wording.js";
-import { missing, tabs } from "./lists.js";
+import { loadingOrError, tabs } from "./lists.js";
 import { inlineCopy, pageHead, panel } from "./parts.js";
 import { serialConsole } from "./serial_console.js";
 
@@ -24,7 +24,7 @@ import { serialConsole } from "./serial_console.js";
 
 const EVERY_MS = 1_000;
 const BACK = { name: "Instances", href: "/console/instances" };
-/** The addresses of these parts lead to the tabs that hold them. */
+/** The values of `?tab=` that name a part of a tab, with that tab. */
 const TAB_OF_PART = new Map([["firewall", "Networking"], ["timeline", "Activity"]]);
 
 /** @param {string} id */
@@ -33,9 +33,9 @@ export const readInstance = (id) => read(`/v1/instances/${id}`, EVERY_MS);
 /** @param {string} id */
 export function instancePage(id) {
   const reading = readInstance(id), instance = reading.value;
-  if (!instance) return [pageHead(id, { back: BACK }), missing(reading)];
+  if (!instance) return [pageHead(id, { back: BACK }), loadingOrError(reading)];
   const isImporting = instance.state === "importing", exists = !isGone(instance) && !isImporting;
-  const hasConsole = exists && !refusal({ needs: "operator", login: "user" });
+  const hasConsole = exists && isAllowed({ needs: "operator", login: "user" });
   const views = {
     Overview: () => overview(instance),
     // A guest serves one console, so this connects only when its tab is chosen.
@@ -51,10 +51,10 @@ export function instancePage(id) {
       back: BACK,
       beside: statusBadge(instance),
       lead: summary(instance),
-      actions: [hasConsole && screenLink(instance), instanceActs(instance)],
+      actions: [hasConsole && screenLink(instance), instanceActions(instance)],
     }),
     notices(instance),
-    tabs(views, Object.keys(views).find((name) => name === TAB_OF_PART.get(asked("tab")))),
+    tabs(views, Object.keys(views).find((name) => name === TAB_OF_PART.get(urlParam("tab")))),
   ];
 }
 
@@ -65,7 +65,7 @@ const summary = (instance) =>
     customerLink(instance.owner),
     !isGone(instance) && instance.addresses.length > 0 && inlineCopy(instance.addresses[0]),
     instance.shop_billed && "Billed by a shop",
-  ].filter(Boolean).map((one) => h("span", null, one));
+  ].filter(Boolean).map((part) => h("span", null, part));
 
 /** @param {Detail} instance */
 const screenLink = ({ instance_id }) =>

@@ -4,7 +4,7 @@ import { read } from "./api.js";
 import { copyable } from "./copy.js";
 import { closeButton, field, openDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { actDialog, filled, wording } from "./instance_dialog.js";
+import { actionDialog, nonEmpty, wording } from "./instance_dialog.js";
 import { quiet, withCode } from "./lists.js";
 
 /** @typedef {import("./instance_dialog.js").Detail} Detail */
@@ -15,7 +15,7 @@ const EVERY_MS = 1_000;
 export function passwordDialog(instance) {
   const title = `New password for ${wording.nameOf(instance)}`, { noun } = wording;
   if (!instance.password_by_agent) {
-    return actDialog(instance, "password", {
+    return actionDialog(instance, "password", {
       title,
       button: "Set and restart",
       content: () =>
@@ -25,7 +25,7 @@ export function passwordDialog(instance) {
   }
   const isWindows = instance.os === "windows", runs = instance.state === "running";
   const values = { user: isWindows ? "Administrator" : "root" };
-  actDialog(instance, "password", {
+  actionDialog(instance, "password", {
     title,
     button: "Set",
     content: () => [
@@ -43,23 +43,23 @@ export function passwordDialog(instance) {
         : quiet(withCode("The agent is in the package `qemu-guest-agent`.")),
       !runs && h("p", { role: "alert" }, `The agent answers only while the ${noun} runs. Start it first.`),
     ],
-    body: () => filled(values),
+    body: () => nonEmpty(values),
     isReady: () => runs && values.user.trim() !== "",
     needsHost: false,
-    done: (answer) => show(answer, () => agentOutcome(answer)),
+    done: (answer) => showPassword(answer, () => agentOutcome(answer)),
   });
 }
 
 /** The password that a guest takes at its next boot. @param {Detail} answer */
 export const showBootPassword = (answer) =>
-  show(answer, () => [
+  showPassword(answer, () => [
     h("p", null, `It is shown only now, and works when the ${wording.noun} has started.`),
     copyable(answer.password),
     quiet(answer.login.text),
   ]);
 
 /** @param {Detail} answer @param {() => any} content */
-const show = (answer, content) =>
+const showPassword = (answer, content) =>
   openDialog(`The password of ${answer.user || "root"} on ${wording.nameOf(answer)}`, () => [
     answer.password ? content() : h("p", { role: "alert" }, "The password was lost in transit. Please reset it again."),
     h("div", { class: "buttons" }, closeButton()),

@@ -2,8 +2,8 @@
 /** Secure Boot, the TPM, the devices and the clock of an instance that exists, and the fixes for their lost state. */
 import { choice } from "./dialog.js";
 import { h } from "./dom.js";
-import { offer } from "./frame.js";
-import { actDialog, BUYER, canBoot, protection, wording } from "./instance_dialog.js";
+import { buttonIfAllowed } from "./frame.js";
+import { actionDialog, canBoot, protectionAlert, SELF_SERVICE, wording } from "./instance_dialog.js";
 import { platformFields } from "./instance_system.js";
 import { platformBody } from "./system_request.js";
 
@@ -32,9 +32,9 @@ export function platformDialog(instance, { withProfile = true } = {}) {
   const values = { ...before };
   function changes() {
     const typed = { ...values, timezone: values.timezone.trim() || "UTC" };
-    return platformBody(Object.fromEntries(Object.entries(typed).filter(([name, one]) => one !== before[name])));
+    return platformBody(Object.fromEntries(Object.entries(typed).filter(([name, value]) => value !== before[name])));
   }
-  actDialog(instance, "set", {
+  actionDialog(instance, "set", {
     title: `Firmware and devices of ${wording.nameOf(instance)}`,
     button: needsRestart(instance) ? "Save and restart" : "Save",
     content: () => [
@@ -62,7 +62,7 @@ export function platformDialog(instance, { withProfile = true } = {}) {
 }
 
 /** The button that fixes a failed start, if the TPM or the UEFI variables are its cause. @param {Detail} instance */
-export const platformFix = (instance) =>
+export const platformFixButton = (instance) =>
   canBoot(instance) &&
   (instance.reason === "tpm-gone"
     ? newTpmButton(instance)
@@ -70,13 +70,13 @@ export const platformFix = (instance) =>
 
 /** @param {Detail} instance */
 const newTpmButton = (instance) =>
-  offer("New TPM…", BUYER, () =>
-    actDialog(instance, "set", {
+  buttonIfAllowed("New TPM…", SELF_SERVICE, () =>
+    actionDialog(instance, "set", {
       title: `Give ${wording.nameOf(instance)} a new TPM`,
       button: "Replace the TPM",
       content: () => [
         h("p", null, h("b", null, "Every key in its TPM is lost."), ` ${BITLOCKER}`),
-        protection(instance) || restartNote(instance),
+        protectionAlert(instance) || restartNote(instance),
       ],
       body: () => ({ new_tpm: true, restart: true }),
       isReady: () => !instance.protected,
@@ -85,8 +85,8 @@ const newTpmButton = (instance) =>
 
 /** @param {Detail} instance */
 const resetButton = (instance) =>
-  offer("New UEFI variables…", BUYER, () =>
-    actDialog(instance, "set", {
+  buttonIfAllowed("New UEFI variables…", SELF_SERVICE, () =>
+    actionDialog(instance, "set", {
       title: `Reset the UEFI variables of ${wording.nameOf(instance)}`,
       button: "Reset",
       content: () => [

@@ -1,8 +1,8 @@
 // @ts-check
 /** What the forms of instances mean: the bodies for `/v1/instances`, and the command lines that do the same. */
-import { bitRate, bytes, duration_ms, entries, percent, whole } from "./inputs.js";
+import { parseBitRate, parseBytes, parseDuration_ms, parseInteger, parsePercent, splitList } from "./inputs.js";
 import { shellLine } from "./run_request.js";
-import { given, PLATFORM_SWITCHES, PLATFORM_TEXTS, systemBody } from "./system_request.js";
+import { objectOfGiven, PLATFORM_SWITCHES, PLATFORM_TEXTS, systemBody } from "./system_request.js";
 import { counted, exactDuration, exactRate, exactSize, number, size } from "./words.js";
 
 /** @typedef {Record<string, any>} Values */
@@ -14,7 +14,7 @@ import { counted, exactDuration, exactRate, exactSize, number, size } from "./wo
 export const LIMITS = {
   bandwidth_bits_per_second: {
     option: "--bandwidth",
-    read: bitRate,
+    read: parseBitRate,
     write: exactRate,
     label: "Bandwidth",
     hint: "e.g. 100Mbit",
@@ -22,7 +22,7 @@ export const LIMITS = {
   },
   disk_iops: {
     option: "--disk-iops",
-    read: whole,
+    read: parseInteger,
     write: String,
     label: "IOPS of each disk",
     hint: "e.g. 3000",
@@ -30,7 +30,7 @@ export const LIMITS = {
   },
   disk_bytes_per_second: {
     option: "--disk-rate",
-    read: (text) => bytes(text, "MiB"),
+    read: (text) => parseBytes(text, "MiB"),
     write: exactSize,
     label: "Rate of each disk",
     hint: "e.g. 200MiB",
@@ -38,7 +38,7 @@ export const LIMITS = {
   },
   cpu_percent: {
     option: "--cpu-limit",
-    read: percent,
+    read: parsePercent,
     write: (share) => `${share}%`,
     label: "CPU limit",
     hint: "e.g. 150%",
@@ -46,7 +46,7 @@ export const LIMITS = {
   },
   connections: {
     option: "--connections",
-    read: whole,
+    read: parseInteger,
     write: String,
     label: "Connections",
     hint: "e.g. 50000",
@@ -54,7 +54,7 @@ export const LIMITS = {
   },
   shutdown_timeout_ms: {
     option: "--shutdown-timeout",
-    read: duration_ms,
+    read: parseDuration_ms,
     write: exactDuration,
     label: "Shutdown time",
     hint: "e.g. 5m",
@@ -65,10 +65,10 @@ export const LIMITS = {
 /** The fields that are one number: the option, how it is read, and how it is written.
  * @type {Record<string, [string, (text: string) => number | undefined, (value: number) => string]>} */
 const NUMBERS = {
-  vcpus: ["--vcpus", whole, String],
-  memory_bytes: ["--memory", bytes, exactSize],
-  disk_bytes: ["--disk", bytes, exactSize],
-  gpus: ["--gpus", whole, String],
+  vcpus: ["--vcpus", parseInteger, String],
+  memory_bytes: ["--memory", parseBytes, exactSize],
+  disk_bytes: ["--disk", parseBytes, exactSize],
+  gpus: ["--gpus", parseInteger, String],
   ...Object.fromEntries(Object.entries(LIMITS).map(([name, { option, read, write }]) => [name, [option, read, write]])),
 };
 /** @type {Record<string, string>} */
@@ -86,6 +86,7 @@ const TEXTS = {
 };
 const RULES = ["allow", "deny_out"];
 const SWITCHES = ["ssh_host_only", "dedicated", "huge_pages", "protected", "suspended"];
+/** The fields that decide on which host an instance fits. */
 const PLACING = [
   "vcpus",
   "memory_bytes",
@@ -103,17 +104,17 @@ const PLACING = [
 ];
 
 /** A size may have a space before its unit. @param {string} [text] */
-const sizes = (text = "") => entries(text.replaceAll(/\s+(?=[a-z])/gi, "")).map((one) => bytes(one));
+const parseSizes = (text = "") => splitList(text.replaceAll(/\s+(?=[a-z])/gi, "")).map((entry) => parseBytes(entry));
 
 /** The body of a create, from the fields that were filled in. Throws if one cannot be read. @param {Values} typed */
 export const createBody = (typed) => /** @type {Values} */ ({
-  ...given([
+  ...objectOfGiven([
     ...["name", ...Object.keys(TEXTS)].map((name) => pair(name, typed[name]?.trim())),
     ...Object.entries(NUMBERS).map(([name, [, read]]) => pair(name, read(typed[name]))),
-    ...RULES.map((name) => pair(name, entries(typed[name]))),
+    ...RULES.map((name) => pair(name, splitList(typed[name]))),
     ...SWITCHES.map((name) => pair(name, typed[name])),
-    ["volumes", sizes(typed.volumes)],
-    ["addresses", entries(typed.addresses)],
+    ["volumes", parseSizes(typed.volumes)],
+    ["addresses", splitList(typed.addresses)],
     ["password", typed.password],
   ]),
   ...systemBody(typed),
@@ -129,12 +130,14 @@ export function previewBody(typed) {
 }
 
 /** What the form of a change begins with. @param {Values} instance @returns {Values} */
-export const typedOf = (instance) =>
+export const formValuesOf = (instance) =>
   Object.fromEntries([
     ...Object.entries(NUMBERS).map(([name, [, , write]]) => [name, instance[name] ? write(instance[name]) : ""]),
     ...RULES.map((name) => [name, instance[name].join(", ")]),
     ...SWITCHES.map((name) => [name, instance[name]]),
-    ...instance.volumes.map((/** @type {Values} */ one) => [`size of ${one.volume_id}`, exactSize(one.size_bytes)]),
+    ...instance.volumes.map((
+      /** @type {Values} */ volume,
+    ) => [`size of ${volume.volume_id}`, exactSize(volume.size_bytes)]),
   ]);
 
 /** The body of a change: only what differs, so that it undoes nothing that somebody else has changed meanwhile.
@@ -146,37 +149,43 @@ export function changeBody(instance, typed) {
     if (value !== before) body[name] = value;
   }
   for (const name of RULES) {
-    if (entries(typed[name]).join() !== instance[name].join()) body[name] = entries(typed[name]);
+    if (splitList(typed[name]).join() !== instance[name].join()) body[name] = splitList(typed[name]);
   }
   for (const name of SWITCHES) if (typed[name] !== instance[name]) body[name] = typed[name];
   for (const { volume_id, size_bytes } of instance.volumes) {
-    const wanted = bytes(typed[`size of ${volume_id}`]) ?? size_bytes;
+    const wanted = parseBytes(typed[`size of ${volume_id}`]) ?? size_bytes;
     if (typed[`remove ${volume_id}`]) (body.remove_volumes ??= []).push(volume_id);
     else if (wanted !== size_bytes) (body.grow_volumes ??= {})[volume_id] = wanted;
   }
-  return { ...body, ...given([["add_volumes", sizes(typed.volumes)]]) };
+  return { ...body, ...objectOfGiven([["add_volumes", parseSizes(typed.volumes)]]) };
 }
 
 /** An empty drive is named only if a full one follows it. @param {string[]} isos */
 const isoOptions = (isos) => isos.slice(0, isos.findLastIndex(Boolean) + 1).flatMap((name) => ["--iso", name]);
 
-/** @param {string} route a verb, or one with `/cancel` @param {string} instance its id, or the name of a new one @param {Values} [body] */
+/** The command line that sends this body. @param {string} route a verb, or one with `/cancel`
+ * @param {string} instance its id, or the name of a new one @param {Values} [body] */
 export function instanceCommand(route, instance, body = {}) {
   const [verb, cancel] = route.replace(/^media$/, "set").split("/");
-  const option = (/** @type {string} */ name, no = false) => `--${no ? "no-" : ""}${name.replaceAll("_", "-")}`;
-  const each = (/** @type {string} */ flag, /** @type {string[]} */ values) => values.flatMap((one) => [flag, one]);
+  const option = (/** @type {string} */ name, isNegated = false) =>
+    `--${isNegated ? "no-" : ""}${name.replaceAll("_", "-")}`;
+  const repeated = (/** @type {string} */ flag, /** @type {string[]} */ values) =>
+    values.flatMap((value) => [flag, value]);
   const words = [
     ...Object.entries(verb === "transfer" ? { owner: "--to", reference: "--reference" } : TEXTS).flatMap((
       [name, flag],
     ) => body[name] ? [flag, body[name]] : []),
     ...Object.entries(NUMBERS).flatMap(([name, [flag, , write]]) => name in body ? [flag, write(body[name])] : []),
-    ...each("--volume", ((verb === "create" ? body.volumes : body.add_volumes) ?? []).map(exactSize)),
-    ...each("--address", body.addresses ?? []),
-    ...each("--grow-volume", Object.entries(body.grow_volumes ?? {}).map(([id, size]) => `${id}=${exactSize(size)}`)),
-    ...each("--remove-volume", body.remove_volumes ?? []),
-    ...RULES.flatMap((name) => each(option(name), body[name]?.length === 0 ? ["default"] : body[name] ?? [])),
-    ...each("--firewall", body.firewalls?.length === 0 ? ["none"] : body.firewalls ?? []),
-    ...["join", "leave", "publish", "unpublish"].flatMap((name) => each(option(name), body[name] ?? [])),
+    ...repeated("--volume", ((verb === "create" ? body.volumes : body.add_volumes) ?? []).map(exactSize)),
+    ...repeated("--address", body.addresses ?? []),
+    ...repeated(
+      "--grow-volume",
+      Object.entries(body.grow_volumes ?? {}).map(([id, size]) => `${id}=${exactSize(size)}`),
+    ),
+    ...repeated("--remove-volume", body.remove_volumes ?? []),
+    ...RULES.flatMap((name) => repeated(option(name), body[name]?.length === 0 ? ["default"] : body[name] ?? [])),
+    ...repeated("--firewall", body.firewalls?.length === 0 ? ["none"] : body.firewalls ?? []),
+    ...["join", "leave", "publish", "unpublish"].flatMap((name) => repeated(option(name), body[name] ?? [])),
     ..."dhcp" in body ? [option("dhcp", !body.dhcp)] : [],
     ...["new_ports", "retire", "with_backups", "keep_keys", "over_quota"].flatMap((name) =>
       body[name] ? option(name) : []
@@ -189,7 +198,7 @@ export function instanceCommand(route, instance, body = {}) {
     ),
     // A password must not reach the shell's history.
     ...body.password ? ["--password-file", "FILE"] : [],
-    ...each("--ssh-key", body.ssh_keys ?? []),
+    ...repeated("--ssh-key", body.ssh_keys ?? []),
     ...[...SWITCHES, "off", "host_is_off", "force", "whole", "erase_first", "drop_snapshots", "restart", "start"]
       .flatMap((name) => name in body ? option(name, !body[name]) : []),
     ..."live" in body ? [option("live", !body.live)] : [],
@@ -202,6 +211,6 @@ export function instanceCommand(route, instance, body = {}) {
   ];
   const line = shellLine(["better-compute", "instances", verb, instance, ...words]);
   if (!body.user_data) return line;
-  const text = new TextDecoder().decode(Uint8Array.from(atob(body.user_data), (one) => one.charCodeAt(0)));
+  const text = new TextDecoder().decode(Uint8Array.from(atob(body.user_data), (char) => char.charCodeAt(0)));
   return `${shellLine(["printf", "%s", text])} | ${line} --user-data -`;
 }

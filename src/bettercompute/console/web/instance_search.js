@@ -1,16 +1,16 @@
 // @ts-check
 /** The search for a VM, a customer, a node or an IP address's users, from any view. The API finds them, so the page
  * need not hold all instances. */
-import { momentIn, reportIn, trace, useRow } from "./address_trace.js";
-import { ask } from "./api.js";
-import { customerAddress, customerName } from "./customer_names.js";
+import { parseReport, parseReportTime, trace, useRow } from "./address_trace.js";
+import { callApi } from "./api.js";
+import { customerName, customerUrl } from "./customer_names.js";
 import { closeButton, closeDialog, field, openDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { fleet } from "./fleet.js";
-import { go, refusal } from "./frame.js";
+import { navigate, whyForbidden } from "./frame.js";
 import { icon } from "./icons.js";
 import { statusBadge } from "./instance_status.js";
-import { query, quiet } from "./lists.js";
+import { quiet, withQuery } from "./lists.js";
 import { Preview } from "./preview.js";
 import { dayAndTime, timeZone } from "./words.js";
 
@@ -34,48 +34,50 @@ export const searchButton = () =>
   );
 
 /** @param {Record<string, string>} filter @returns {Promise<{items: Detail[], next?: string}>} */
-const instancesWith = (filter) => ask(query("/v1/instances", { ...filter, limit: String(FOUND_MAX) }));
+const instancesWith = (filter) => callApi(withQuery("/v1/instances", { ...filter, limit: String(FOUND_MAX) }));
 
 /** @param {Question} question @returns {Promise<Answer>} */
 async function find({ text, report }) {
   if (!text) return NOTHING;
-  const isScoped = Boolean(refusal({ whole: true }));
+  const isScoped = Boolean(whyForbidden({ unscoped: true }));
   // A VM that has the address now is no answer to a question about a port or a time.
   if (report?.port || report?.time) {
-    if (isScoped) throw new Error(refusal({ whole: true }));
+    if (isScoped) throw new Error(whyForbidden({ unscoped: true }));
     return { ...NOTHING, ...await trace(report) };
   }
   const search = report?.address ?? text;
-  const [own, customers, traced] = await Promise.all([
+  const [matching, customers, traced] = await Promise.all([
     instancesWith({ search }),
     isScoped || report
       ? []
-      : ask(query("/v1/customers", { search, limit: String(CUSTOMERS_MAX) })).then((page) => page.items),
+      : callApi(withQuery("/v1/customers", { search, limit: String(CUSTOMERS_MAX) })).then((page) => page.items),
     report && !isScoped ? trace(report) : NOTHING,
   ]);
   // The API's search of instances knows the accounts' names, but not their titles.
-  const theirs = await Promise.all(closest(customers, text).map(({ name }) => instancesWith({ owner: name })));
-  const pages = [own, ...theirs],
-    byId = new Map(pages.flatMap(({ items }) => items).map((one) => [one.instance_id, one]));
+  const ofCustomers = await Promise.all(
+    closestCustomers(customers, text).map(({ name }) => instancesWith({ owner: name })),
+  );
+  const pages = [matching, ...ofCustomers],
+    byId = new Map(pages.flatMap(({ items }) => items).map((vm) => [vm.instance_id, vm]));
   for (const { instance_id } of traced.uses) byId.delete(instance_id);
-  const items = best([...byId.values()], text);
+  const items = exactMatchesFirst([...byId.values()], text);
   const hasMore = traced.hasMore || items.length > FOUND_MAX || pages.some(({ next }) => next);
-  return { items: items.slice(0, FOUND_MAX), customers: closest(customers, text), uses: traced.uses, hasMore };
+  return { items: items.slice(0, FOUND_MAX), customers: closestCustomers(customers, text), uses: traced.uses, hasMore };
 }
 
 /** Exact matches first, and then the shortest. @param {Customer[]} customers @param {string} text */
-function closest(customers, text) {
+function closestCustomers(customers, text) {
   const distance = (/** @type {Customer} */ { name, title }) =>
-    [name, title].some((one) => one.toLowerCase() === text.toLowerCase()) ? 0 : (title || name).length;
+    [name, title].some((value) => value.toLowerCase() === text.toLowerCase()) ? 0 : (title || name).length;
   return customers.toSorted((a, b) => distance(a) - distance(b)).slice(0, OTHERS_MAX);
 }
 
 /** @param {Detail} instance */
-const pageOf = ({ instance_id }) => `/console/instances/${instance_id}`;
+const instanceUrl = ({ instance_id }) => `/console/instances/${instance_id}`;
 
 /** @param {string} text */
 function nodesMatching(text) {
-  const address = reportIn(text)?.address;
+  const address = parseReport(text)?.address;
   return [...fleet.nodes.values()]
     .filter((node) => address ? node.address === address : text && node.id.includes(text.toLowerCase()))
     .map(({ id }) => id);
@@ -87,18 +89,19 @@ const othersNamed = (text, customers) => [
   ...customers.map(({ name, title }) => ({
     name: title || name,
     kind: title ? `Customer ${name}` : "Customer",
-    href: customerAddress(name),
+    href: customerUrl(name),
   })),
   ...nodesMatching(text).sort((a, b) => a.length - b.length).slice(0, OTHERS_MAX)
     .map((name) => ({ name, kind: "Node", href: `/console/nodes/${name}` })),
 ];
 
-/** Where Enter leads. Among several users of an address, a person must choose. @param {Answer} answer @param {string} text */
-function firstOf({ items, customers, uses }, text) {
-  if (!uses.length) return items.length ? pageOf(items[0]) : othersNamed(text, customers)[0]?.href;
+/** Where Enter leads. Among several users of an address, a person must choose.
+ * @param {Answer} answer @param {string} text */
+function urlForEnter({ items, customers, uses }, text) {
+  if (!uses.length) return items.length ? instanceUrl(items[0]) : othersNamed(text, customers)[0]?.href;
   const [{ instance, owner }] = uses;
   const isOnly = uses.every((use) => use.instance === instance) && instance?.owner === owner;
-  return isOnly && instance ? pageOf(instance) : undefined;
+  return isOnly && instance ? instanceUrl(instance) : undefined;
 }
 
 /** @param {Answer} answer @param {Question} question */
@@ -111,7 +114,7 @@ function hint({ items, customers, uses, hasMore }, { text, report }) {
       : "Nothing matches.";
   }
   const what = `this address${report.port && " and port"}`;
-  const when = report.time && ` on ${dayAndTime(momentIn(report.time))} (${timeZone()})`;
+  const when = report.time && ` on ${dayAndTime(parseReportTime(report.time))} (${timeZone()})`;
   if (!uses.length && items.length) return "Enter opens the first.";
   if (!uses.length) {
     const next = nodesMatching(text).length
@@ -119,37 +122,37 @@ function hint({ items, customers, uses, hasMore }, { text, report }) {
       : "Check the address and the time zone with the report's sender.";
     return `No VM is known to have had ${what}${when}. ${next}`;
   }
-  const lacking = [!report.port && uses.some(({ protocol }) => protocol) && "source port", !report.time && "time"];
+  const missingParts = [!report.port && uses.some(({ protocol }) => protocol) && "source port", !report.time && "time"];
   const isAmbiguous = (hasMore || new Set(uses.map((use) => use.instance_id + use.owner)).size > 1) &&
-    lacking.some(Boolean);
+    missingParts.some(Boolean);
   return `${hasMore ? "The latest users" : "Every known user"} of ${what}${when}.` +
-    (isAmbiguous ? ` Add the report's ${lacking.filter(Boolean).join(" and ")} to find the right one.` : "");
+    (isAmbiguous ? ` Add the report's ${missingParts.filter(Boolean).join(" and ")} to find the right one.` : "");
 }
 
 export function openSearch(typed = "") {
   const values = { text: typed, time: "" };
   /** @returns {Question} */
   function question() {
-    const text = values.text.trim(), report = reportIn(text);
+    const text = values.text.trim(), report = parseReport(text);
     return { text, report: report && { ...report, time: report.time || values.time.trim() } };
   }
   const found = new Preview(question, find);
   // Enter may come before the answer, as after a pasted IP address.
-  let isEntered = false;
+  let isEnterPending = false;
   /** A form with two boxes and no button submits nothing by itself. @param {any} event */
   function onkeydown(event) {
     if (event.key !== "Enter" || event.isComposing || !event.target.matches("input")) return moveFocus(event);
     event.preventDefault();
-    isEntered = true;
-    enter();
+    isEnterPending = true;
+    followEnter();
   }
-  function enter() {
-    if (!isEntered || !found.current) return;
-    isEntered = false;
-    const href = firstOf(found.current, question().text);
+  function followEnter() {
+    if (!isEnterPending || !found.current) return;
+    isEnterPending = false;
+    const href = urlForEnter(found.current, question().text);
     if (!href) return;
     closeDialog();
-    go(href);
+    navigate(href);
   }
   /** @param {any} event */
   function onclick({ target }) {
@@ -157,14 +160,14 @@ export function openSearch(typed = "") {
   }
   openDialog("Search", () => {
     found.watch();
-    queueMicrotask(enter);
+    queueMicrotask(followEnter);
     const asked = question(), { items, customers, uses } = found.value ?? NOTHING;
     const answer = asked.text ? found.current : NOTHING;
     return h(
       "form",
       { role: "search", onkeydown },
       field("VM, customer, node or IP address", values, "text", { maxlength: 255 }),
-      reportIn(asked.text)?.time === "" &&
+      parseReport(asked.text)?.time === "" &&
         field("Time of the report", values, "time", { placeholder: "Optional, e.g. 2026-12-24 14:30 UTC" }),
       h(
         "div",
@@ -175,7 +178,7 @@ export function openSearch(typed = "") {
         "ul",
         { key: "results", class: "search-results", "aria-busy": String(!found.current && !found.problem), onclick },
         uses.map(useRow),
-        items.map(row),
+        items.map(instanceRow),
         othersNamed(asked.text, customers).map(otherRow),
       ),
       h("div", { key: "buttons", class: "buttons" }, closeButton()),
@@ -183,38 +186,31 @@ export function openSearch(typed = "") {
   });
 }
 
-/** Exact matches first, so that Enter on 10.0.0.1 does not open 10.0.0.12. @param {Detail[]} items @param {string} text */
-function best(items, text) {
-  const isExact = (/** @type {Detail} */ one) =>
-    Number([one.name, one.hostname, ...one.addresses].includes(text.toLowerCase()));
+/** Exact matches first, so that Enter on 10.0.0.1 does not open 10.0.0.12.
+ * @param {Detail[]} items @param {string} text */
+function exactMatchesFirst(items, text) {
+  const isExact = (/** @type {Detail} */ vm) =>
+    Number([vm.name, vm.hostname, ...vm.addresses].includes(text.toLowerCase()));
   return items.toSorted((a, b) => isExact(b) - isExact(a));
 }
 
-/** @param {Detail} one */
-const row = (one) =>
+/** @param {Detail} vm */
+const instanceRow = (vm) =>
   h(
     "li",
-    { key: one.instance_id },
+    { key: vm.instance_id },
     h(
       "a",
-      { href: pageOf(one) },
-      h("span", null, h("b", null, one.title || one.name), " ", one.title !== one.name && one.title && one.name),
-      statusBadge(one),
-      h(
-        "span",
-        { class: "quiet" },
-        [customerName(one.owner), one.addresses[0], one.node_id].filter(Boolean).join(" · "),
-      ),
+      { href: instanceUrl(vm) },
+      h("span", null, h("b", null, vm.title || vm.name), " ", vm.title !== vm.name && vm.title && vm.name),
+      statusBadge(vm),
+      h("span", { class: "quiet" }, [customerName(vm.owner), vm.addresses[0], vm.node_id].filter(Boolean).join(" · ")),
     ),
   );
 
 /** @param {Other} other */
 const otherRow = ({ name, kind, href }) =>
-  h(
-    "li",
-    { key: href },
-    h("a", { href }, h("b", null, name), h("span", { class: "quiet" }, kind)),
-  );
+  h("li", { key: href }, h("a", { href }, h("b", null, name), h("span", { class: "quiet" }, kind)));
 
 /** @param {KeyboardEvent} event */
 function moveFocus(event) {
@@ -223,5 +219,5 @@ function moveFocus(event) {
   event.preventDefault();
   const stops =
     /** @type {HTMLElement[]} */ ([.../** @type {Element} */ (event.currentTarget).querySelectorAll("input, a")]);
-  stops[stops.findIndex((one) => one === event.target) + by]?.focus();
+  stops[stops.findIndex((stop) => stop === event.target) + by]?.focus();
 }

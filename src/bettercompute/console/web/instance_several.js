@@ -1,6 +1,6 @@
 // @ts-check
-/** Start, stop or restart all the instances that the box has found. */
-import { ask } from "./api.js";
+/** Start, stop or restart all the instances that the search has found. */
+import { callApi } from "./api.js";
 import { customerName } from "./customer_names.js";
 import { choice, field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
@@ -13,7 +13,7 @@ const INSTANCES_MAX = 500, FAILURES_SHOWN_MAX = 5;
 const VERBS = { start: "Start", stop: "Shut down", restart: "Restart" };
 
 /** @param {import("./instances.js").Instance[]} found */
-export function severalDialog(found) {
+export function bulkPowerDialog(found) {
   const values = { verb: "start", typed: "" };
   const chosen = () => found.filter(({ state }) => values.verb !== "restart" || state === "running");
   let sent = 0;
@@ -28,7 +28,7 @@ export function severalDialog(found) {
           null,
           listed(chosen().map(({ name, title }) => title || name), 12),
           owners.length > 0 &&
-            h("b", null, ` of ${listed(owners.map((one, at) => at < 4 ? customerName(one) : ""), 4)}`),
+            h("b", null, ` of ${listed(owners.map((owner, at) => at < 4 ? customerName(owner) : ""), 4)}`),
         ),
         values.verb === "restart" && quiet("Only those that are running are restarted."),
         found.length > INSTANCES_MAX
@@ -44,8 +44,8 @@ export function severalDialog(found) {
       const { verb } = values, failures = [];
       for (const { id, name } of chosen()) {
         try {
-          // A second press repeats only what has failed.
-          await ask(`/v1/instances/${id}/${verb}`, { method: "POST", key: `${key}-${verb}-${id}` });
+          // With an idempotency key for each instance, a second press repeats only what has failed.
+          await callApi(`/v1/instances/${id}/${verb}`, { method: "POST", key: `${key}-${verb}-${id}` });
         } catch (failure) {
           failures.push(`${name}: ${/** @type {Error} */ (failure).message}`);
         }

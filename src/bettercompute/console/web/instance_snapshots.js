@@ -1,10 +1,18 @@
 // @ts-check
 /** An instance's snapshots. */
-import { ask } from "./api.js";
+import { callApi } from "./api.js";
 import { field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { offer } from "./frame.js";
-import { canRebuild, isBusy, isGone, OPERATOR, pathOf, protection, wording } from "./instance_dialog.js";
+import { buttonIfAllowed } from "./frame.js";
+import {
+  canRebuild,
+  hasOpenWorkflow,
+  instancePath,
+  isGone,
+  OPERATOR,
+  protectionAlert,
+  wording,
+} from "./instance_dialog.js";
 import { stateBadge, table, time } from "./lists.js";
 import { emptyState, panel } from "./parts.js";
 import { shellLine } from "./run_request.js";
@@ -15,18 +23,18 @@ import { clock, size } from "./words.js";
 const SNAPSHOTS_MAX = 3;
 
 /** @param {Detail} instance @param {string} verb @param {...string} words */
-const line = ({ instance_id }, verb, ...words) =>
+const commandOf = ({ instance_id }, verb, ...words) =>
   shellLine(["better-compute", "instances", verb, instance_id, ...words]);
 
 /** @param {Detail} instance */
 export function snapshotsView(instance) {
-  const { snapshots } = instance, isFree = !isGone(instance) && !isBusy(instance);
+  const { snapshots } = instance, canChange = !isGone(instance) && !hasOpenWorkflow(instance);
   const isFull = snapshots.length >= SNAPSHOTS_MAX;
   return panel(
     "Snapshots",
     {
       lead: `A snapshot stays on the VM's host, so it is not a backup. A VM can have ${SNAPSHOTS_MAX}.`,
-      actions: isFree && !isFull && offer("Take a snapshot…", OPERATOR, () => takeDialog(instance)),
+      actions: canChange && !isFull && buttonIfAllowed("Take a snapshot…", OPERATOR, () => takeDialog(instance)),
     },
     snapshots.length === 0
       ? emptyState("backup", "No snapshots", "Take one before a risky change, and revert to it if that goes wrong.")
@@ -35,13 +43,14 @@ export function snapshotsView(instance) {
         Status: ({ state }) => stateBadge(state),
         Created: ({ taken_at }) => time(taken_at),
         "Reserved space": ({ size_bytes }) => size(size_bytes),
-        "": (one) =>
+        "": (snapshot) =>
           h(
             "div",
             { class: "acts" },
-            one.state === "taken" && canRebuild(instance) &&
-              offer("Revert…", OPERATOR, () => revertDialog(instance, one)),
-            one.state !== "removing" && isFree && offer("Delete…", OPERATOR, () => deleteDialog(instance, one.name)),
+            snapshot.state === "taken" && canRebuild(instance) &&
+              buttonIfAllowed("Revert…", OPERATOR, () => revertDialog(instance, snapshot)),
+            snapshot.state !== "removing" && canChange &&
+              buttonIfAllowed("Delete…", OPERATOR, () => deleteDialog(instance, snapshot.name)),
           ),
       }),
   );
@@ -56,8 +65,8 @@ function takeDialog(instance) {
       h("p", null, "It holds all disks as they are now, but not the memory."),
       field("Name of the snapshot", values, "name", { placeholder: "DATE-TIME" }),
     ],
-    command: () => line(instance, "snapshot", ...name() ? ["--name", values.name.trim()] : []),
-    submit: (key) => ask(`${pathOf(instance)}/snapshots`, { method: "POST", body: { name: name() }, key }),
+    command: () => commandOf(instance, "snapshot", ...name() ? ["--name", values.name.trim()] : []),
+    submit: (key) => callApi(`${instancePath(instance)}/snapshots`, { method: "POST", body: { name: name() }, key }),
   });
 }
 
@@ -73,12 +82,12 @@ function revertDialog(instance, { name, taken_at }) {
         h("b", null, `What was written to its disks since ${clock(taken_at)} is lost.`),
         " A running VM is restarted.",
       ),
-      protection(instance) || field(`Type ${instance.name} to confirm`, values, "typed"),
+      protectionAlert(instance) || field(`Type ${instance.name} to confirm`, values, "typed"),
     ],
     isReady: () => values.typed.trim().toLowerCase() === instance.name,
     destroys: () => true,
-    command: () => line(instance, "revert", name),
-    submit: (key) => ask(`${pathOf(instance)}/revert`, { method: "POST", body: { snapshot: name }, key }),
+    command: () => commandOf(instance, "revert", name),
+    submit: (key) => callApi(`${instancePath(instance)}/revert`, { method: "POST", body: { snapshot: name }, key }),
   });
 }
 
@@ -87,6 +96,6 @@ const deleteDialog = (instance, name) =>
   formDialog(`Delete the snapshot ${name}`, {
     button: "Delete",
     content: () => h("p", null, "The VM's disks do not change, but you can no longer revert to this snapshot."),
-    command: () => line(instance, "snapshot", "--remove", name),
-    submit: () => ask(`${pathOf(instance)}/snapshots/${name}`, { method: "DELETE" }),
+    command: () => commandOf(instance, "snapshot", "--remove", name),
+    submit: () => callApi(`${instancePath(instance)}/snapshots/${name}`, { method: "DELETE" }),
   });

@@ -1,11 +1,12 @@
 // @ts-check
-/** The operating system in the forms that create and rebuild: an image or an installer's ISO, and what follows from it. */
+/** The operating system in the forms that create and rebuild: an image or an installer's ISO, and what follows from
+ * it. */
 import { read } from "./api.js";
-import { choice, field, fields } from "./dialog.js";
+import { choice, field, fieldRow } from "./dialog.js";
 import { h } from "./dom.js";
 import { imageOption, isosOf, readIsos } from "./instance_media.js";
 import { arePricesKnown, licenceNote } from "./licences.js";
-import { missing, quiet, readAll, withCode } from "./lists.js";
+import { loadingOrError, quiet, readAllPages, withCode } from "./lists.js";
 
 /** @typedef {Record<string, any>} Values */
 /** @typedef {import("./instance_media.js").Image} Image */
@@ -13,20 +14,21 @@ import { missing, quiet, readAll, withCode } from "./lists.js";
 const ZONES = ["UTC", ...Intl.supportedValuesOf("timeZone")];
 const BACKUPS_EVERY_MS = 30_000;
 
-const readDisks = () => read("/v1/images?backups=false&limit=500");
+const readDiskImages = () => read("/v1/images?backups=false&limit=500");
 
 /** @param {string} owner @returns {Image[]} */
 const backupsOf = (owner) =>
-  readAll(`/v1/images?backups=true&owner=${encodeURIComponent(owner)}`, BACKUPS_EVERY_MS).value ?? [];
+  readAllPages(`/v1/images?backups=true&owner=${encodeURIComponent(owner)}`, BACKUPS_EVERY_MS).value ?? [];
 
 /** The images that an owner's instance may use, and with `installers` the ISO files. It chooses the first if the chosen
  * one is not among them, but never a backup, which has somebody's data.
  * @param {Values} values @param {string} owner */
 export function imageChoice(values, owner, { except = "", installers = false } = {}) {
-  const reading = readDisks(), isoReading = installers ? readIsos() : reading;
-  if (!reading.value) return missing(reading);
-  if (!isoReading.value) return missing(isoReading);
-  if (reading.value.next) return field("Image", values, "image", { required: true });
+  const reading = readDiskImages(), isoReading = installers ? readIsos() : reading;
+  if (!reading.value) return loadingOrError(reading);
+  if (!isoReading.value) return loadingOrError(isoReading);
+  const isTooLongToList = reading.value.next;
+  if (isTooLongToList) return field("Image", values, "image", { required: true });
   const images = /** @type {Image[]} */ (reading.value.items)
     .filter((image) => (!image.owner || image.owner === owner) && image.name !== except && image.format !== "ramdisk");
   const isos = (installers ? isosOf(owner) : []).map(imageOption);
@@ -49,7 +51,7 @@ export function imageChoice(values, owner, { except = "", installers = false } =
 
 /** The image, backup or ISO of a name, once it is known. @param {string} [typed] @returns {Image | undefined} */
 function imageNamed(typed = "") {
-  const name = typed.trim(), disks = readDisks().value;
+  const name = typed.trim(), disks = readDiskImages().value;
   if (!name || !disks) return undefined;
   const listed = [...disks.items, ...readIsos().value?.items ?? []].find((image) => image.name === name);
   return listed ?? read(`/v1/images/${encodeURIComponent(name)}`).value;
@@ -69,10 +71,10 @@ export const licencesOf = (values) =>
   [values.image, isInstaller(values) ? values.second_iso : ""].flatMap((name) => imageNamed(name)?.licences ?? []);
 
 /** Whether there is a choice, and the form has said what it costs. @param {Values} values */
-export const isChosen = (values) => Boolean(imageNamed(values.image)) && arePricesKnown(licencesOf(values));
+export const isSystemChosen = (values) => Boolean(imageNamed(values.image)) && arePricesKnown(licencesOf(values));
 
 /** What was typed, without the fields that the chosen system hides, and with its ISO files. @param {Values} values */
-export const forSystem = (values) => ({
+export const valuesForSystem = (values) => ({
   ...values,
   ...isInstaller(values) && { image: "", isos: [values.image.trim(), values.second_iso].filter(Boolean) },
   ...!hasCloudInit(values) && { ssh_keys: "", user_data: "" },
@@ -90,10 +92,8 @@ export const systemFields = (values, owner) => [
 /** @param {Values} values @param {string} owner */
 export function installerFields(values, owner) {
   const others = isosOf(owner).filter(({ name }) => name !== values.image), windows = isWindows(values);
-  if (
-    values.second_iso_for !== values.image ||
-    values.second_iso && !others.some(({ name }) => name === values.second_iso)
-  ) {
+  const isSecondIsoGone = values.second_iso && !others.some(({ name }) => name === values.second_iso);
+  if (values.second_iso_for !== values.image || isSecondIsoGone) {
     values.second_iso = windows && others.find(({ name }) => name.includes("virtio"))?.name || "";
     values.second_iso_for = values.image;
   }
@@ -119,12 +119,13 @@ export const firstPasswordField = (values) =>
     placeholder: "three of: capitals, small letters, digits, signs",
   });
 
-/** Secure Boot, the TPM, the devices and the clock. With `unset`, each may be left to the system, and says so.
+/** Secure Boot, the TPM, the devices and the clock. `unset`: the text of an option that leaves each to the system.
+ * `hasKeptDevices`: an imported VM keeps its devices. `hostDecides`: nested virtualization may stay unset.
  * @param {Values} values @param {{unset?: string, hasKeptDevices?: boolean, hostDecides?: boolean}} [options] */
 export function platformFields(values, { unset = "", hasKeptDevices = false, hostDecides = false } = {}) {
   const first = unset ? [{ value: "", text: unset }] : [];
   return [
-    fields(
+    fieldRow(
       choice("Secure Boot", values, "secure_boot", [...first, "on", "off"]),
       choice("TPM 2.0", values, "tpm", [...first, "on", "off"]),
       choice("Nested virtualization", values, "nested", [
@@ -133,7 +134,7 @@ export function platformFields(values, { unset = "", hasKeptDevices = false, hos
         "off",
       ]),
     ),
-    fields(
+    fieldRow(
       !hasKeptDevices && choice("Disks and NIC", values, "devices", [
         ...first,
         { value: "virtio", text: "virtio: fast" },

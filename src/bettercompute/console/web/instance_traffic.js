@@ -1,10 +1,10 @@
 // @ts-check
 /** An instance's traffic allowance: how much of it is used, when it resets, and a reset before that day. */
-import { ask, read } from "./api.js";
+import { callApi, read } from "./api.js";
 import { field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { pathOf, wording } from "./instance_dialog.js";
-import { query } from "./lists.js";
+import { instancePath, wording } from "./instance_dialog.js";
+import { withQuery } from "./lists.js";
 import { calendarDay, traffic } from "./words.js";
 
 /** @typedef {import("./instance_dialog.js").Detail} Detail */
@@ -12,7 +12,7 @@ import { calendarDay, traffic } from "./words.js";
 const EVERY_MS = 30_000;
 
 /** @param {Detail} instance */
-export const readTraffic = (instance) => read(`${pathOf(instance)}/traffic`, EVERY_MS);
+export const readTraffic = (instance) => read(`${instancePath(instance)}/traffic`, EVERY_MS);
 
 /** Nothing for an instance without an allowance. @param {Detail} instance */
 export function trafficFact(instance) {
@@ -43,6 +43,10 @@ export function resetTrafficDialog(instance) {
       field("Reason", values, "why", { placeholder: "For the audit log; the customer does not see it" }),
     ],
     submit: (key) =>
-      ask(query(`${pathOf(instance)}/traffic/reset`, { why: values.why.trim() }), { method: "POST", body: {}, key }),
+      callApi(withQuery(`${instancePath(instance)}/traffic/reset`, { why: values.why.trim() }), {
+        method: "POST",
+        body: {},
+        key,
+      }),
   });
 }

@@ -1,8 +1,8 @@
 // @ts-check
-/** How the modules that the portal shares speak to the staff. A page of the staff's imports this for its effect. */
+/** The staff's words for the modules that the portal shares. Importing this file puts them into `wording`. */
 import { h } from "./dom.js";
-import { offer } from "./frame.js";
-import { actDialog, OPERATOR, wording } from "./instance_dialog.js";
+import { buttonIfAllowed } from "./frame.js";
+import { actionDialog, OPERATOR, wording } from "./instance_dialog.js";
 import { instanceCommand } from "./instance_request.js";
 import { shellLine } from "./run_request.js";
 
@@ -11,7 +11,7 @@ const activityOf = ({ instance_id }) => `/console/instances/${instance_id}?tab=a
 
 /** @param {import("./instance_dialog.js").Detail} instance */
 export const unprotectDialog = (instance) =>
-  actDialog(instance, "set", {
+  actionDialog(instance, "set", {
     title: `Remove the protection of ${wording.nameOf(instance)}`,
     button: "Remove protection",
     content: () => [
@@ -31,10 +31,10 @@ export const unprotectDialog = (instance) =>
 const STAFF = {
   noun: "VM",
   nameOf: ({ title, name }) => title && title !== name ? `${title} (${name})` : name,
-  wordOf: ({ name }) => name,
+  textToConfirm: ({ name }) => name,
   offline: "Its host is offline. This takes effect when the host is back.",
   protection: "This VM is protected.",
-  unprotect: (instance) => offer("Remove protection…", OPERATOR, () => unprotectDialog(instance)),
+  unprotect: (instance) => buttonIfAllowed("Remove protection…", OPERATOR, () => unprotectDialog(instance)),
   noIso: "There is no ISO file. Add one under “Images”.",
   notInstalled: (thing, command) =>
     `This installation has no ${thing} for the browser; use \`better-compute instances ${command}\`.`,

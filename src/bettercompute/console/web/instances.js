@@ -1,10 +1,11 @@
 // @ts-check
-/** The instances and their hosts as this page holds them: read whole once, then their changes, while a view shows them. */
-import { ask, news } from "./api.js";
+/** The page's copies of all instances and hosts. Each is read whole once, and then its changes while a view shows
+ * it. */
+import { callApi, pageEvents } from "./api.js";
 import { EVERY_MS, fleet } from "./fleet.js";
 import { draw, frame } from "./frame.js";
 import { Freshness } from "./freshness.js";
-import { query } from "./lists.js";
+import { withQuery } from "./lists.js";
 
 /** @typedef {{vcpus: number, memory_bytes: number, disk_bytes: number}} Sizes */
 /** `disk_bytes` includes the volumes. The fields of its status are named as in the API's detail.
@@ -19,7 +20,8 @@ const PAUSE_MS_MAX = 5_000;
 // After a long pause, deleted rows may have left the database, and no change would name them.
 const TAG_LASTS_MS = 3_600_000;
 
-/** @template Item */
+/** A list that is kept up to date by polling. Each answer has a `tag`, for which the next one has only the changes.
+ * An empty tag asks for the whole list. @template Item */
 export class Feed {
   /** @type {Map<string, Item>} */ items = new Map();
   /** Rises with each change, so that views know what they have counted already. */
@@ -32,7 +34,7 @@ export class Feed {
   #due_ms = 0;
   #tag = "";
   #scope = "";
-  #isHurried = false;
+  #isReadWanted = false;
   #isReading = false;
 
   /** @param {(since: string) => Promise<{tag: string, whole: boolean, gone: string[], changed: [string, Item][]}>} read
@@ -40,27 +42,27 @@ export class Feed {
   constructor(read, pausePerRead = 0) {
     this.#read = read;
     this.#pausePerRead = pausePerRead;
-    news.addEventListener("acted", () => this.hurry());
+    pageEvents.addEventListener("acted", () => this.readSoon());
   }
 
   /** Read at the next drawing. */
-  hurry() {
-    this.#isHurried = true;
+  readSoon() {
+    this.#isReadWanted = true;
   }
 
   /** A view calls this whenever it is drawn. A hidden tab asks nothing. */
   watch() {
-    this.#freshness.show();
-    const isDue = this.#isHurried || Date.now() >= this.#due_ms;
+    this.#freshness.markUsed();
+    const isDue = this.#isReadWanted || Date.now() >= this.#due_ms;
     if (isDue && !this.#isReading && !document.hidden) this.#refresh();
     return this;
   }
 
   async #refresh() {
     const began_ms = Date.now();
-    [this.#isReading, this.#isHurried, this.#due_ms] = [true, false, began_ms + EVERY_MS];
+    [this.#isReading, this.#isReadWanted, this.#due_ms] = [true, false, began_ms + EVERY_MS];
     this.#freshness.asked();
-    // No change tells of a node that has entered or left the token's scope.
+    // The changes do not say when a node enters or leaves the token's scope, so the list is then read whole.
     const scope = frame.me?.labels ? [...fleet.nodes.keys()].join() : "";
     if (scope !== this.#scope || began_ms - this.#freshness.heard_ms > TAG_LASTS_MS) this.#tag = "";
     try {
@@ -95,7 +97,7 @@ const pendingChangeOf = (id) => id in pendingChanges ? { state: pendingChanges[i
 
 /** @param {any} page of /v1/instance-table @returns {Instance[]} */
 function rowsOf(page) {
-  const unfrozen = new Set(page.freeze_failed);
+  const freezeFailed = new Set(page.freeze_failed);
   return page.instances.map((/** @type {any[]} */ row) => {
     const [id, name, owner, state, reason, node_id, addresses, image, vcpus, memory_bytes, disk_bytes, suspended] = row;
     return {
@@ -114,31 +116,33 @@ function rowsOf(page) {
       suspended,
       gpus: page.gpus[id],
       blocks: (page.null_routed?.[id] ?? []).map((/** @type {string} */ prefix) => ({ prefix })),
-      freeze_failed: unfrozen.has(id),
+      freeze_failed: freezeFailed.has(id),
       pending_change: pendingChangeOf(id),
     };
   });
 }
 
-/** The held instances whose paid change has begun, changed or ended, which writes no row.
+/** The known instances whose paid change has begun, changed or ended. The API does not send their rows again for that.
  * @param {Record<string, string>} before @returns {Instance[]} */
-const withOtherChanges = (before) =>
+const withUpdatedPaidChange = (before) =>
   Object.keys({ ...before, ...pendingChanges }).filter((id) => before[id] !== pendingChanges[id])
-    .flatMap((id) => instances.items.get(id) ?? []).map((one) => ({ ...one, pending_change: pendingChangeOf(one.id) }));
+    .flatMap((id) => instances.items.get(id) ?? []).map((vm) => ({ ...vm, pending_change: pendingChangeOf(vm.id) }));
 
 /** @type {Feed<Instance>} */
 export const instances = new Feed(async (since) => {
-  const pages = [await ask(query("/v1/instance-table", { since }))];
-  while (pages.at(-1).next) pages.push(await ask(query("/v1/instance-table", { since, after: pages.at(-1).next })));
+  const pages = [await callApi(withQuery("/v1/instance-table", { since }))];
+  while (pages.at(-1).next) {
+    pages.push(await callApi(withQuery("/v1/instance-table", { since, after: pages.at(-1).next })));
+  }
   const [{ tag, whole, pending_changes = {} }] = pages, before = pendingChanges;
   pendingChanges = pending_changes;
-  const changed = [...whole ? [] : withOtherChanges(before), ...pages.flatMap(rowsOf)];
-  return { tag, whole, gone: pages.flatMap((page) => page.gone), changed: changed.map((one) => [one.id, one]) };
+  const changed = [...whole ? [] : withUpdatedPaidChange(before), ...pages.flatMap(rowsOf)];
+  return { tag, whole, gone: pages.flatMap((page) => page.gone), changed: changed.map((vm) => [vm.id, vm]) };
 });
 
 /** @type {Feed<Host>} */
 export const hosts = new Feed(async (since) => {
-  const { tag, whole, gone, items } = await ask(query("/v1/capacity", { since }));
+  const { tag, whole, gone, items } = await callApi(withQuery("/v1/capacity", { since }));
   return { tag, whole, gone, changed: items.map((/** @type {Host} */ host) => [host.node_id, host]) };
 });
 
@@ -148,7 +152,7 @@ export const isHost = ({ lost, instances, runtimes, gpus }) =>
   instances > 0 || !lost && (runtimes.length > 0 || !gpus.length);
 
 /** Why nothing new is placed on a host, or "" if it is enabled or no host. @param {Host | undefined} host */
-export function closure(host) {
+export function closedState(host) {
   if (host?.lost) return "declared lost";
   if (!host || host.enabled) return "";
   if (!host.draining) return "disabled";
@@ -156,13 +160,13 @@ export function closure(host) {
 }
 
 /** @param {string} node_id @returns {string | null} */
-export const awaySince = (node_id) => hosts.items.get(node_id)?.away_since ?? null;
+export const offlineSince = (node_id) => hosts.items.get(node_id)?.away_since ?? null;
 
 let grouped = { version: -1, byHost: /** @type {Map<string, Instance[]>} */ (new Map()) };
 
 /** @param {string} node_id */
-export function guestsOf(node_id) {
+export function instancesOn(node_id) {
   const { version, items } = instances;
-  if (grouped.version !== version) grouped = { version, byHost: Map.groupBy(items.values(), (one) => one.node_id) };
+  if (grouped.version !== version) grouped = { version, byHost: Map.groupBy(items.values(), (vm) => vm.node_id) };
   return grouped.byHost.get(node_id) ?? [];
 }

@@ -1,118 +1,130 @@
 // @ts-check
 /** The instances: what is wrong with some, how full their hosts are, and a table of them all. */
-import { ask } from "./api.js";
+import { callApi } from "./api.js";
 import { closedHostLines } from "./closed_hosts.js";
 import { customerLink } from "./customer_names.js";
 import { h } from "./dom.js";
 import { fleet } from "./fleet.js";
-import { address, asked, go, mainOffer, offer, refusal, want } from "./frame.js";
-import { hostFill, measured } from "./host_fill.js";
+import {
+  buttonIfAllowed,
+  mainButtonIfAllowed,
+  navigate,
+  setUrlParams,
+  urlParam,
+  urlWith,
+  whyForbidden,
+} from "./frame.js";
+import { chosenMeasure, hostCapacityPanel } from "./host_fill.js";
 import { OPERATOR } from "./instance_dialog.js";
 import { createPanel, openCreate, proposal } from "./instance_create.js";
 import { openSearch } from "./instance_search.js";
-import { severalDialog } from "./instance_several.js";
+import { bulkPowerDialog } from "./instance_several.js";
 import { CONDITIONS, conditionsOf, statusBadge } from "./instance_status.js";
-import { awaySince, BROKEN, hosts, instances, isHost } from "./instances.js";
-import { findBox, findProblem, mark, missing, nodeLinks, query } from "./lists.js";
+import { BROKEN, hosts, instances, isHost, offlineSince } from "./instances.js";
+import { loadingOrError, nodeLinks, searchBox, searchError, stateDot, withQuery } from "./lists.js";
 import { LongTable } from "./long_table.js";
 import { emptyState, notice, pageHead, panel } from "./parts.js";
 import { Preview } from "./preview.js";
-import { isLabel, meets, misread, NODE_COLUMNS, parse } from "./selector.js";
+import { isLabel, matchesSearch, NODE_COLUMNS, parse, unsupportedKeyError } from "./selector.js";
 import { clock, counted, number, size, utc } from "./words.js";
 
 /** @typedef {import("./instances.js").Instance} Instance */
 /** @typedef {import("./instances.js").Host} Host */
 
 /** The search keys that match an instance's own fields. All others match its host. */
-const OWN_KEYS = ["name", "owner", "state", "reason", "image"];
-/** The heads that are not their columns' names in the address. @type {Record<string, string>} */
+const INSTANCE_KEYS = ["name", "owner", "state", "reason", "image"];
+/** The heads that are not their columns' names in the URL. @type {Record<string, string>} */
 const HEADS = { state: "Status", owner: "Customer", address: "IP address" };
 const CUSTOMERS_MAX = 100, HOSTS_NAMED_MAX = 4;
 const compare = new Intl.Collator("en", { numeric: true }).compare;
 
 /** The customers whose titles have the box's words. Rows carry no titles, so the API looks for them.
  * @type {Preview<{items: {name: string}[], next?: string}>} */
-const titled = new Preview(() => {
-  const text = asked("find").trim(), { requirements, words } = parse(text);
+const customersByTitle = new Preview(() => {
+  const text = urlParam("find").trim(), { requirements, words } = parse(text);
   return requirements.length ? words.join(" ") : text;
 }, async (search) => {
-  if (search.length < 2 || refusal({ whole: true })) return { items: [] };
-  return await ask(query("/v1/customers", { search, limit: String(CUSTOMERS_MAX) }));
+  if (search.length < 2 || whyForbidden({ unscoped: true })) return { items: [] };
+  return await callApi(withQuery("/v1/customers", { search, limit: String(CUSTOMERS_MAX) }));
 });
 
-/** What is found by the text, counted once for each change. `chosen`: the instances, if the text asks for more than
- * their hosts. `conditions`: an entry for each instance that is in one.
- * @type {{key: string, wish: string, problem: string, found: Instance[], chosen: Set<Instance> | null, hosts: Host[], idle: number, broken: number, conditions: Map<object, unknown[]>}} */
-let view = {
+/** The last search's result, which is reused while `key` stays the same. `chosen`: the instances to highlight, or null
+ * if the text selects only hosts. `conditions`: for each condition, an entry for each instance that is in it.
+ * @type {{key: string, searchKey: string, problem: string, found: Instance[], chosen: Set<Instance> | null, hosts: Host[], notRunning: number, broken: number, conditions: Map<object, unknown[]>}} */
+let result = {
   key: "",
-  wish: "",
+  searchKey: "",
   problem: "",
   found: [],
   chosen: null,
   hosts: [],
-  idle: 0,
+  notRunning: 0,
   broken: 0,
   conditions: new Map(),
 };
 
-/** A column's head is a key too, as in `customer=acme`, unless hosts have a label of that name. @param {string} typed */
+/** A column's head is a key too, as in `customer=acme`, unless hosts have a label of that name.
+ * @param {string} typed */
 function keyOf(typed) {
-  const key = OWN_KEYS.find((one) => HEADS[one]?.toLowerCase() === typed.toLowerCase());
+  const key = INSTANCE_KEYS.find((name) => HEADS[name]?.toLowerCase() === typed.toLowerCase());
   return key && !isLabel(typed, fleet.nodes) ? key : typed;
 }
 
-/** `state=` also finds the conditions, such as `null-routed`. @param {Instance} one @param {string} key */
-const valuesOf = (one, key) => [
-  /** @type {any} */ (one)[key],
-  ...key === "state" ? conditionsOf(one).map(({ name }) => name) : [],
+/** `state=` also finds the conditions, such as `null-routed`. @param {Instance} vm @param {string} key */
+const valuesOf = (vm, key) => [
+  /** @type {any} */ (vm)[key],
+  ...key === "state" ? conditionsOf(vm).map(({ name }) => name) : [],
 ];
 
 /** @param {string} text */
-function look(text) {
-  if (text) titled.watch();
-  const owners = new Set(titled.current?.items.map(({ name }) => name));
-  const wish = `${[...owners]} ${text}`, key = `${instances.version} ${hosts.version} ${fleet.version} ${wish}`;
-  if (key === view.key) return view;
-  const taken = new Set(text ? [...instances.items.values()].map(({ name }) => name) : []);
-  const { words, names, ...typed } = parse(text, (name) => taken.has(name) || hosts.items.has(name));
-  const requirements = typed.requirements.map((one) => ({ ...one, key: keyOf(one.key) }));
-  const problem = misread(requirements, {
-    columns: [...NODE_COLUMNS, ...OWN_KEYS, "size", HEADS.address],
-    understood: [...OWN_KEYS, "host", "site", "role"],
+function search(text) {
+  if (text) customersByTitle.watch();
+  const owners = new Set(customersByTitle.current?.items.map(({ name }) => name));
+  const searchKey = `${[...owners]} ${text}`,
+    key = `${instances.version} ${hosts.version} ${fleet.version} ${searchKey}`;
+  if (key === result.key) return result;
+  const instanceNames = new Set(text ? [...instances.items.values()].map(({ name }) => name) : []);
+  const { words, names, ...typed } = parse(text, (name) => instanceNames.has(name) || hosts.items.has(name));
+  const requirements = typed.requirements.map((requirement) => ({ ...requirement, key: keyOf(requirement.key) }));
+  const problem = unsupportedKeyError(requirements, {
+    columns: [...NODE_COLUMNS, ...INSTANCE_KEYS, "size", HEADS.address],
+    understood: [...INSTANCE_KEYS, "host", "site", "role"],
     labelled: fleet.nodes,
   });
-  const own = requirements.filter(({ key }) => OWN_KEYS.includes(key));
-  const ofHost = { requirements: requirements.filter((one) => !own.includes(one)), words: [] };
-  /** @type {Map<string, boolean>} */ const known = new Map();
+  const ofInstance = requirements.filter(({ key }) => INSTANCE_KEYS.includes(key));
+  const ofHost = { requirements: requirements.filter((requirement) => !ofInstance.includes(requirement)), words: [] };
+  /** @type {Map<string, boolean>} */ const hostMatches = new Map();
   /** @param {string} id */
   function isWantedHost(id) {
     const node = fleet.nodes.get(id) ??
       { id, state: "", since_ms: 0, site: "", role: "", address: "", flags: 0, labels: {} };
-    if (!known.has(id)) known.set(id, meets({ ...node, labels: { ...node.labels, host: id } }, ofHost));
-    return !problem && known.get(id);
+    if (!hostMatches.has(id)) {
+      hostMatches.set(id, matchesSearch({ ...node, labels: { ...node.labels, host: id } }, ofHost));
+    }
+    return !problem && hostMatches.get(id);
   }
-  /** @param {Instance} one */
-  const hasWords = (one) =>
-    owners.has(one.owner) ||
+  /** @param {Instance} vm */
+  const hasWords = (vm) =>
+    owners.has(vm.owner) ||
     words.every((word) =>
-      [one.name, one.title.toLowerCase(), one.owner.toLowerCase(), one.node_id].some((text) => text.includes(word)) ||
-      [one.id, ...valuesOf(one, "state"), one.image, ...one.addresses].some((text) => text.startsWith(word))
+      [vm.name, vm.title.toLowerCase(), vm.owner.toLowerCase(), vm.node_id].some((text) => text.includes(word)) ||
+      [vm.id, ...valuesOf(vm, "state"), vm.image, ...vm.addresses].some((text) => text.startsWith(word))
     );
-  /** @param {Instance} one */
-  const isWanted = (one) =>
-    (!names || names.has(one.name) || names.has(one.node_id)) && hasWords(one) &&
-    own.every(({ key, values, negated }) =>
-      valuesOf(one, key).some((value) => values ? values.includes(value) : value !== "") !== negated
+  /** @param {Instance} vm */
+  const isWanted = (vm) =>
+    (!names || names.has(vm.name) || names.has(vm.node_id)) && hasWords(vm) &&
+    ofInstance.every(({ key, values, negated }) =>
+      valuesOf(vm, key).some((value) => values ? values.includes(value) : value !== "") !== negated
     );
-  const found = [...instances.items.values()].filter((one) => isWantedHost(one.node_id) && isWanted(one));
-  return view = {
+  const found = [...instances.items.values()].filter((vm) => isWantedHost(vm.node_id) && isWanted(vm));
+  return result = {
     key,
-    wish,
+    searchKey,
     problem,
     found,
-    chosen: own.length || words.length || names ? new Set(found) : null,
+    chosen: ofInstance.length || words.length || names ? new Set(found) : null,
     hosts: [...hosts.items.values()].filter((host) => isHost(host) && isWantedHost(host.node_id)),
-    idle: found.filter(({ state }) => state !== "running").length,
+    notRunning: found.filter(({ state }) => state !== "running").length,
     broken: found.filter(({ state }) => BROKEN.has(state)).length,
     conditions: Map.groupBy(found.flatMap(conditionsOf), (condition) => condition),
   };
@@ -120,22 +132,24 @@ function look(text) {
 
 export function instancesPage() {
   const unread = [instances, hosts].map((feed) => feed.watch()).find((feed) => !feed.isRead);
-  if (unread) return [pageHead("Instances"), missing(unread)];
-  const text = asked("find"), { found, chosen, hosts: shown } = look(text), form = createPanel();
+  if (unread) return [pageHead("Instances"), loadingOrError(unread)];
+  const text = urlParam("find"), { found, chosen, hosts: shown } = search(text), form = createPanel();
   const canCreate = [...hosts.items.values()].some((host) => host.enabled && isHost(host));
-  /** @param {import("./host_columns.js").Column} column */
-  function pick({ hosts: [host, other], find }) {
-    if (other || refusal(OPERATOR)) want({ find });
+  /** A click on a column of several hosts searches for them. One on an enabled host creates a VM there.
+   * @param {import("./host_columns.js").Column} column */
+  function pick({ hosts: [host, secondHost], find }) {
+    if (secondHost || whyForbidden(OPERATOR)) setUrlParams({ find });
     else if (host.enabled) openCreate(host.node_id);
-    else go(`/console/nodes/${host.node_id}`);
+    else navigate(`/console/nodes/${host.node_id}`);
   }
   return [
     pageHead("Instances", {
       lead: summary(text),
       actions: [
-        findBox("Name, IP address, customer, or host=node-7"),
-        text.trim() && found.length > 1 && offer("Start or stop all…", OPERATOR, () => severalDialog(found)),
-        canCreate && mainOffer("Create…", OPERATOR, () => openCreate()),
+        searchBox("Name, IP address, customer, or host=node-7"),
+        text.trim() && found.length > 1 &&
+        buttonIfAllowed("Start or stop all…", OPERATOR, () => bulkPowerDialog(found)),
+        canCreate && mainButtonIfAllowed("Create…", OPERATOR, () => openCreate()),
       ],
     }),
     h(
@@ -144,12 +158,12 @@ export function instancesPage() {
       h(
         "div",
         { key: "instances" },
-        findProblem(view.problem),
+        searchError(result.problem),
         troubles(text),
-        shown.length > 0 && hostFill(shown, { text, found: chosen, proposal: proposal(), pick }),
+        shown.length > 0 && hostCapacityPanel(shown, { text, found: chosen, proposal: proposal(), pick }),
         found.length
-          ? instanceTable(found, view.wish)
-          : panel("", {}, instances.items.size ? noMatch(text) : none(canCreate)),
+          ? instanceTable(found, result.searchKey)
+          : panel("", {}, instances.items.size ? noMatch(text) : noInstances(canCreate)),
       ),
       form,
     ),
@@ -157,10 +171,10 @@ export function instancesPage() {
 }
 
 /** @param {boolean} canCreate */
-function none(canCreate) {
+function noInstances(canCreate) {
   const toFleet = h("a", { class: "button", href: "/console/nodes" }, "Go to Fleet");
   if (!canCreate) return emptyState("server", "No instances yet", "First enable a host on its page.", toFleet);
-  const create = offer("Create an instance…", OPERATOR, () => openCreate());
+  const create = buttonIfAllowed("Create an instance…", OPERATOR, () => openCreate());
   return emptyState("server", "No instances yet", !create && "An operator can create one.", create);
 }
 
@@ -175,13 +189,15 @@ const noMatch = (text) =>
 
 /** @param {string} text */
 function summary(text) {
-  const { found, chosen, idle } = view, all = counted(instances.items.size, "instance");
+  const { found, chosen, notRunning } = result, all = counted(instances.items.size, "instance");
   const count = `${text.trim() ? `${number(found.length)} of ${all}` : all}${
-    idle ? `, ${number(idle)} not running` : ""
+    notRunning ? `, ${number(notRunning)} not running` : ""
   }.`;
-  if (titled.current?.next) return `${count} Only the first ${CUSTOMERS_MAX} customers with this title are included.`;
-  const { name, measure } = measured();
-  const inUse = view.hosts.filter((host) => host.enabled || host.instances > 0);
+  if (customersByTitle.current?.next) {
+    return `${count} Only the first ${CUSTOMERS_MAX} customers with this title are included.`;
+  }
+  const { name, measure } = chosenMeasure();
+  const inUse = result.hosts.filter((host) => host.enabled || host.instances > 0);
   const sum = (/** @type {"total" | "free"} */ part) => inUse.reduce((sum, host) => sum + host[part][measure], 0);
   const total = sum("total");
   if (!total || chosen || !found.length) return count;
@@ -191,53 +207,53 @@ function summary(text) {
 
 /** Each count narrows the list to its instances. @param {string} text */
 function troubles(text) {
-  const { broken, conditions } = view;
-  const away = view.hosts.filter(({ away_since }) => away_since).map((one) => one.node_id);
+  const { broken, conditions } = result;
+  const offline = result.hosts.filter(({ away_since }) => away_since).map((host) => host.node_id);
   /** @param {string} part @param {string} words */
   const narrowing = (part, words) =>
-    h("a", { href: address({ find: text.includes(part) ? text : [text.trim(), part].filter(Boolean).join() }) }, words);
+    h("a", { href: urlWith({ find: text.includes(part) ? text : [text.trim(), part].filter(Boolean).join() }) }, words);
   const lines = [
-    broken > 0 && [mark("failed"), narrowing("state in (failed,lost)", `Failed or lost: ${number(broken)}`)],
-    ...CONDITIONS.map((one) =>
-      conditions.has(one) && [
-        h("i", { class: one.tone }),
-        narrowing(`state=${one.name}`, `${one.text}: ${number(conditions.get(one)?.length ?? 0)}`),
-        one.name === "host-offline" && h("span", null, nodeLinks(away, undefined, HOSTS_NAMED_MAX)),
+    broken > 0 && [stateDot("failed"), narrowing("state in (failed,lost)", `Failed or lost: ${number(broken)}`)],
+    ...CONDITIONS.map((condition) =>
+      conditions.has(condition) && [
+        h("i", { class: condition.tone }),
+        narrowing(`state=${condition.name}`, `${condition.text}: ${number(conditions.get(condition)?.length ?? 0)}`),
+        condition.name === "host-offline" && h("span", null, nodeLinks(offline, undefined, HOSTS_NAMED_MAX)),
       ]
     ),
-    ...closedHostLines(view.hosts),
+    ...closedHostLines(result.hosts),
   ].filter(Boolean);
-  return lines.length > 0 &&
-    notice("plain", h("ul", { class: "tally" }, lines.map((line) => h("li", null, line))));
+  return lines.length > 0 && notice("plain", h("ul", { class: "tally" }, lines.map((line) => h("li", null, line))));
 }
 
-/** @param {Instance} one */
-function urgency(one) {
-  const [worst] = conditionsOf(one);
-  return BROKEN.has(one.state) ? 4 : worst?.tone === "bad" ? 3 : worst ? 2 : Number(one.state !== "running");
+/** @param {Instance} vm */
+function urgency(vm) {
+  const [worst] = conditionsOf(vm);
+  return BROKEN.has(vm.state) ? 4 : worst?.tone === "bad" ? 3 : worst ? 2 : Number(vm.state !== "running");
 }
 
 const table = new LongTable({
   label: "instances",
   items: instances.items,
-  usual: (a, b) => urgency(b) - urgency(a) || compare(a.title || a.name, b.title || b.name) || compare(a.id, b.id),
-  sortText: (one, column) =>
-    column === "state" ? `${conditionsOf(one)[0]?.name ?? ""}${one.state}` : {
-      name: one.title || one.name,
-      address: one.addresses.join(),
-      size: `${one.memory_bytes} ${one.vcpus} ${one.disk_bytes}`,
-      host: one.node_id,
-    }[column] ?? /** @type {any} */ (one)[column],
+  defaultOrder: (a, b) =>
+    urgency(b) - urgency(a) || compare(a.title || a.name, b.title || b.name) || compare(a.id, b.id),
+  sortText: (vm, column) =>
+    column === "state" ? `${conditionsOf(vm)[0]?.name ?? ""}${vm.state}` : {
+      name: vm.title || vm.name,
+      address: vm.addresses.join(),
+      size: `${vm.memory_bytes} ${vm.vcpus} ${vm.disk_bytes}`,
+      host: vm.node_id,
+    }[column] ?? /** @type {any} */ (vm)[column],
 });
 
 /** @param {{vcpus: number, memory_bytes: number, disk_bytes: number}} sizes */
-const sized = ({ vcpus, memory_bytes, disk_bytes }) =>
+const sizesText = ({ vcpus, memory_bytes, disk_bytes }) =>
   `${counted(vcpus, "vCPU")}, ${size(memory_bytes)}, ${size(disk_bytes)} disk`;
 
 /** @param {string | null} since */
-const awayNote = (since) => since && h("span", { title: utc(since) }, ` (offline since ${clock(since)})`);
+const offlineNote = (since) => since && h("span", { title: utc(since) }, ` (offline since ${clock(since)})`);
 
-const SAID_BY_BADGES = ["", "guest-frozen", "freeze-failed", "host-lost"];
+const REASONS_SHOWN_AS_BADGES = ["", "guest-frozen", "freeze-failed", "host-lost"];
 
 /** @param {Instance[]} found @param {string} text what they were found by @param {string[]} [without] columns */
 export function instanceTable(found, text, without = []) {
@@ -248,21 +264,22 @@ export function instanceTable(found, text, without = []) {
       title && title !== name && h("span", { class: "quiet title" }, name),
     ],
     state: (
-      one,
-    ) => [statusBadge(one), !SAID_BY_BADGES.includes(one.reason) && h("span", { class: "quiet" }, ` ${one.reason}`)],
+      vm,
+    ) => [
+      statusBadge(vm),
+      !REASONS_SHOWN_AS_BADGES.includes(vm.reason) && h("span", { class: "quiet" }, ` ${vm.reason}`),
+    ],
     owner: ({ owner }) => customerLink(owner),
     address: ({ addresses }) => addresses[0],
-    size: (one) => sized(one) + (one.gpus ? `, ${counted(one.gpus, "GPU")}` : ""),
+    size: (vm) => sizesText(vm) + (vm.gpus ? `, ${counted(vm.gpus, "GPU")}` : ""),
     image: ({ image }) => h("span", { class: "clipped", title: image }, image),
-    host: ({ node_id }) => [h("a", { href: `/console/nodes/${node_id}` }, node_id), awayNote(awaySince(node_id))],
+    host: ({ node_id }) => [h("a", { href: `/console/nodes/${node_id}` }, node_id), offlineNote(offlineSince(node_id))],
   };
   const names = Object.keys(columns).filter((name) => !without.includes(name));
   table.arrange(found, { text, version: instances.version + hosts.version });
   return table.view(
     names.map((name) => table.head(name, HEADS[name])),
-    (one) =>
-      names.map((name) =>
-        h("td", { class: !["name", "state", "owner"].includes(name) && "quiet" }, columns[name](one))
-      ),
+    (vm) =>
+      names.map((name) => h("td", { class: !["name", "state", "owner"].includes(name) && "quiet" }, columns[name](vm))),
   );
 }

@@ -1,19 +1,19 @@
 // @ts-check
 /** The buttons that pause and resume dispatch. */
-import { ask, read } from "./api.js";
-import { field, fields, formDialog } from "./dialog.js";
+import { callApi, read } from "./api.js";
+import { field, fieldRow, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { offer } from "./frame.js";
-import { duration_ms } from "./inputs.js";
+import { buttonIfAllowed } from "./frame.js";
+import { parseDuration_ms } from "./inputs.js";
 import { shellLine } from "./run_request.js";
 
-const OPERATOR = { needs: "operator", whole: true };
+const OPERATOR = { needs: "operator", unscoped: true };
 
 export function killSwitch() {
   /** @type {{kind: string | null}[]} */ const pauses = read("/v1/dispatch").value?.pauses ?? [];
   return [
-    pauses.map(({ kind }) => offer(`Resume ${kind ?? "dispatch"}…`, OPERATOR, () => resumeDialog(kind))),
-    pauses.every(({ kind }) => kind) && offer("Pause dispatch…", OPERATOR, pauseDialog),
+    pauses.map(({ kind }) => buttonIfAllowed(`Resume ${kind ?? "dispatch"}…`, OPERATOR, () => resumeDialog(kind))),
+    pauses.every(({ kind }) => kind) && buttonIfAllowed("Pause dispatch…", OPERATOR, pauseDialog),
   ];
 }
 
@@ -24,7 +24,7 @@ function pauseDialog() {
     content: () => [
       h("p", null, "No more commands are sent to any node. Commands and VMs that are running continue."),
       field("Reason", values, "why", { placeholder: "Shown to everybody whose command waits" }),
-      fields(
+      fieldRow(
         field("Kind of command", values, "kind", { placeholder: "All, or e.g. node.reboot" }),
         field("Duration", values, "ttl", { placeholder: "Until resumed, or e.g. 2h" }),
       ),
@@ -36,8 +36,12 @@ function pauseDialog() {
         ...Object.entries(values).flatMap(([name, value]) => value.trim() ? [`--${name}`, value.trim()] : []),
       ]),
     submit() {
-      const body = { reason: values.why.trim(), kind: values.kind.trim() || null, ttl_ms: duration_ms(values.ttl) };
-      return ask("/v1/dispatch/pause", { method: "POST", body });
+      const body = {
+        reason: values.why.trim(),
+        kind: values.kind.trim() || null,
+        ttl_ms: parseDuration_ms(values.ttl),
+      };
+      return callApi("/v1/dispatch/pause", { method: "POST", body });
     },
   });
 }
@@ -49,5 +53,5 @@ const resumeDialog = (kind) =>
     content: () =>
       h("p", null, "The commands that have waited are sent at once. First cancel those that must not run."),
     command: () => shellLine(["better-compute", "dispatch", "resume", ...kind ? ["--kind", kind] : []]),
-    submit: () => ask("/v1/dispatch/resume", { method: "POST", body: { kind } }),
+    submit: () => callApi("/v1/dispatch/resume", { method: "POST", body: { kind } }),
   });

@@ -2,8 +2,8 @@
 /** What the licences of images and ISO files cost. A form says that before it adds one to the bill. */
 import { read } from "./api.js";
 import { h } from "./dom.js";
-import { pathOf, wording } from "./instance_dialog.js";
-import { missing, query } from "./lists.js";
+import { instancePath, wording } from "./instance_dialog.js";
+import { loadingOrError, withQuery } from "./lists.js";
 import { money, unitPrice } from "./money.js";
 
 const EVERY_MS = 30_000;
@@ -31,11 +31,11 @@ export function licenceNote(names) {
 
 /** What inserting an ISO would add to an instance's bill. It comes from a quote, which every token may read.
  * @param {import("./instance_dialog.js").Detail} instance @param {import("./instance_media.js").Image} [iso] */
-export function isoCharge(instance, iso) {
+export function isoChargeOf(instance, iso) {
   const names = iso?.licences.filter((/** @type {string} */ name) => !instance.licences.includes(name)) ?? [];
   if (!iso || !names.length) return { isKnown: true, note: false };
-  const reading = read(query(`${pathOf(instance)}/quote`, { isos: iso.name }), EVERY_MS);
-  if (!reading.value) return { isKnown: false, note: missing(reading) };
+  const reading = read(withQuery(`${instancePath(instance)}/quote`, { isos: iso.name }), EVERY_MS);
+  if (!reading.value) return { isKnown: false, note: loadingOrError(reading) };
   const lines = /** @type {any[]} */ (reading.value.lines)
     .filter(({ kind, item, price }) => kind === "licence" && names.includes(item) && price);
   const monthly = (/** @type {any} */ line) => `${money(line.monthly, reading.value.currency)} a month`;

@@ -2,32 +2,32 @@
 /** How views show data: states, facts, tables, pages of lists, and entries that open on a click. */
 import { read } from "./api.js";
 import { h } from "./dom.js";
-import { address, asked, draw, want } from "./frame.js";
+import { draw, setUrlParams, urlParam, urlWith } from "./frame.js";
 import { badge, tabBar } from "./parts.js";
-import { capitalized, clock, inZone, number, utc } from "./words.js";
+import { capitalized, clock, number, utc, withLocalTimes } from "./words.js";
 
 const NAMES_MAX = 20;
 
-/** The box whose text the address keeps. @param {string} placeholder */
-export const findBox = (placeholder) =>
+/** The search box, whose text is kept in the URL as `find`. @param {string} placeholder */
+export const searchBox = (placeholder) =>
   h("input", {
     id: "find",
     "aria-label": "find",
     placeholder,
     spellcheck: "false",
     autocomplete: "off",
-    value: asked("find"),
-    oninput: (/** @type {any} */ event) => want({ find: event.target.value }),
+    value: urlParam("find"),
+    oninput: (/** @type {any} */ event) => setUrlParams({ find: event.target.value }),
   });
 
 /** Why the text in the box is refused, if it is. @param {string} problem */
-export const findProblem = (problem) => problem !== "" && h("p", { class: "alarm", role: "alert" }, problem);
+export const searchError = (problem) => problem !== "" && h("p", { class: "alarm", role: "alert" }, problem);
 
 /** @param {...any} words */
 export const quiet = (...words) => h("p", { class: "quiet" }, words);
 
-/** The options that the API's refusals advise, as the dialogs offer them. */
-const CHOICES = {
+/** The API's errors advise options of the command line. These are the dialogs' words for them. */
+const DIALOG_WORDS = {
   "add --new-ports": "migrate it with other public ports",
   "add --drop-snapshots": "migrate it cold without its snapshots",
   "add --no-live": "migrate it cold",
@@ -39,14 +39,14 @@ const CHOICES = {
 };
 
 /** @param {string} text */
-const withChoices = (text) => Object.entries(CHOICES).reduce((said, pair) => said.replace(...pair), text);
+const inDialogWords = (text) => Object.entries(DIALOG_WORDS).reduce((said, pair) => said.replace(...pair), text);
 
-/** The API writes commands between backticks, and times in UTC. @param {string} text */
+/** A text of the API, with its backticks as `<code>` and its times in the page's zone. @param {string} text */
 export const withCode = (text) =>
-  text.split("`").map((part, index) => index % 2 ? h("code", null, part) : inZone(withChoices(part)));
+  text.split("`").map((part, index) => index % 2 ? h("code", null, part) : withLocalTimes(inDialogWords(part)));
 
 /** What stands in for an answer that has not come. @param {{failure: Error | null}} reading */
-export const missing = ({ failure }) =>
+export const loadingOrError = ({ failure }) =>
   failure ? quiet(withCode(failure.message)) : h("p", { class: "quiet", "aria-busy": "true" }, "…");
 
 /** @param {number | string | null} moment */
@@ -76,7 +76,7 @@ const TONES = new Map(
 export const toneOf = (state) => /** @type {Tone} */ (TONES.get(state) ?? "plain");
 
 /** A dot for a state, where a badge has no room. Its shape tells as much as its colour. @param {string} state */
-export const mark = (state) => TONES.has(state) ? h("i", { class: toneOf(state) }) : null;
+export const stateDot = (state) => TONES.has(state) ? h("i", { class: toneOf(state) }) : null;
 
 /** @param {string} state as the API names it */
 export const stateBadge = (state) => badge(toneOf(state), capitalized(state));
@@ -85,9 +85,9 @@ export const stateBadge = (state) => badge(toneOf(state), capitalized(state));
 export const nodeLink = (id) => h("a", { class: "link", href: `/console/nodes/${id}` }, id);
 
 /** @param {string[]} ids */
-export const nodeLinks = (ids, link = nodeLink, most = NAMES_MAX) => [
-  ids.slice(0, most).map((id, index) => [index > 0 && ", ", link(id)]),
-  ids.length > most && ` and ${number(ids.length - most)} more`,
+export const nodeLinks = (ids, link = nodeLink, max = NAMES_MAX) => [
+  ids.slice(0, max).map((id, index) => [index > 0 && ", ", link(id)]),
+  ids.length > max && ` and ${number(ids.length - max)} more`,
 ];
 
 /** Names with their values; empty ones are left out. @param {Record<string, any>} values */
@@ -100,13 +100,13 @@ export const facts = (values) =>
     ) => [h("dt", null, name), h("dd", null, value)]),
   );
 
-/** Tabs, of which the address names one. @param {Record<string, () => any>} contents by title */
+/** Tabs, of which the URL names one. @param {Record<string, () => any>} contents by title */
 export function tabs(contents, first = Object.keys(contents)[0]) {
   const slug = (/** @type {string} */ title) => title.toLowerCase().replace(" ", "-");
-  const titles = Object.keys(contents), current = titles.find((title) => slug(title) === asked("tab")) ?? first;
+  const titles = Object.keys(contents), current = titles.find((title) => slug(title) === urlParam("tab")) ?? first;
   return [
     tabBar(
-      titles.map((name) => ({ name, href: address({ tab: slug(name), after: "" }), isCurrent: name === current })),
+      titles.map((name) => ({ name, href: urlWith({ tab: slug(name), after: "" }), isCurrent: name === current })),
     ),
     h("div", { key: current, class: "tab" }, contents[current]()),
   ];
@@ -147,29 +147,30 @@ export const table = (items, key, columns, { numbers = [] } = {}) =>
   );
 
 /** Things that happened. @param {any[]} items @param {(item: any) => {key: any, at: string, line: any}} entry */
-export const log = (items, entry) =>
+export const logList = (items, entry) =>
   h("ol", null, items.map(entry).map(({ key, at, line }) => h("li", { key }, time(at, { seconds: true }), line)));
 
 /** The entries of a timeline. @param {any[]} entries */
 export const timelineLog = (entries) =>
-  log(entries, ({ at, source, type, text, details }) => {
+  logList(entries, ({ at, source, type, text, details }) => {
     const key = `${at} ${source} ${type}`;
     // A time within a script is the user's text.
-    return { key, at, line: opened(key, source === "command" ? text : inZone(text), () => json({ type, ...details })) };
+    const sentence = source === "command" ? text : withLocalTimes(text);
+    return { key, at, line: expandable(key, sentence, () => json({ type, ...details })) };
   });
 
 /** A path with a query; empty values are left out. @param {string} path @param {Record<string, string>} values */
-export function query(path, values) {
+export function withQuery(path, values) {
   const text = new URLSearchParams(Object.entries(values).filter(([, value]) => value)).toString();
   return text ? `${path}${path.includes("?") ? "&" : "?"}${text}` : path;
 }
 
-/** All pages of a list, as one reading whose value is their items.
+/** As `read`, for all pages of a list. The value is their items, and undefined until every page has come.
  * @param {string} path @param {number} [every_ms] @returns {{value: any[] | undefined, failure: Error | null}} */
-export function readAll(path, every_ms) {
+export function readAllPages(path, every_ms) {
   const items = [];
   for (let after = "";;) {
-    const { value, failure } = read(query(path, { limit: "500", after }), every_ms);
+    const { value, failure } = read(withQuery(path, { limit: "500", after }), every_ms);
     if (!value) return { value: undefined, failure };
     items.push(...value.items);
     after = value.next;
@@ -179,22 +180,20 @@ export function readAll(path, every_ms) {
 
 export const PAGE_ROWS = 100;
 
-/** The page of a list that the address names. `whole`: the API answers the whole list, which is cut here.
- * `held`: it is not read again. `cursor`: the API answers a bare list, which goes on after this field of its last item.
+/** The page of a list that the URL's `after` names. `isUnpaged`: the API answers the whole list, which is cut here.
+ * `isPaused`: it is not read again. `cursorField`: the API answers a bare array, and the next page begins after this
+ * field of its last item.
  * @param {string} path @param {any} empty what to say if there is nothing @param {(items: any[]) => any} view */
-export function pages(path, empty, view, { whole = false, held = false, cursor = "" } = {}) {
-  const after = asked("after"),
-    reading = read(
-      whole ? path : query(path, { after, ...cursor && { limit: String(PAGE_ROWS) } }),
-      held ? Infinity : undefined,
-    ),
-    { value } = reading;
-  if (!value) return missing(reading);
+export function pagedList(path, empty, view, { isUnpaged = false, isPaused = false, cursorField = "" } = {}) {
+  const after = urlParam("after");
+  const pagePath = isUnpaged ? path : withQuery(path, { after, ...cursorField && { limit: String(PAGE_ROWS) } });
+  const reading = read(pagePath, isPaused ? Infinity : undefined), { value } = reading;
+  if (!value) return loadingOrError(reading);
   const end = Number(after) + PAGE_ROWS;
-  const { items, next } = whole
+  const { items, next } = isUnpaged
     ? { items: value.slice(Number(after), end), next: value.length > end && end }
-    : cursor
-    ? { items: value, next: value.length === PAGE_ROWS && value.at(-1)[cursor] }
+    : cursorField
+    ? { items: value, next: value.length === PAGE_ROWS && value.at(-1)[cursorField] }
     : value;
   return [items.length ? view(items) : quiet(next ? "Nothing on this page." : empty), pageLinks(next)];
 }
@@ -203,30 +202,30 @@ const toTop = () => document.querySelector("main")?.scrollTo(0, 0);
 
 /** @param {string | number | null | false} next */
 export const pageLinks = (next) =>
-  (asked("after") || next) &&
+  (urlParam("after") || next) &&
   h(
     "p",
     { class: "pages" },
-    asked("after") && h("a", { class: "button", href: address({ after: "" }), onclick: toTop }, "First page"),
-    next && h("a", { class: "button", href: address({ after: next }), onclick: toTop }, "Next page"),
+    urlParam("after") && h("a", { class: "button", href: urlWith({ after: "" }), onclick: toTop }, "First page"),
+    next && h("a", { class: "button", href: urlWith({ after: next }), onclick: toTop }, "Next page"),
   );
 
 /** @type {Set<string>} */
-const open = new Set();
+const expandedKeys = new Set();
 
 /** A sentence with more behind it, which is made only while it is shown.
  * @param {string} key @param {any} sentence @param {() => any} content */
-export function opened(key, sentence, content) {
+export function expandable(key, sentence, content) {
   /** @param {Event} event */
   const onclick = (event) => {
     event.preventDefault();
-    if (!open.delete(key)) open.add(key);
+    if (!expandedKeys.delete(key)) expandedKeys.add(key);
     draw();
   };
   return h(
     "details",
-    { open: open.has(key) },
+    { open: expandedKeys.has(key) },
     h("summary", { onclick }, sentence),
-    open.has(key) && h("div", { class: "part" }, content()),
+    expandedKeys.has(key) && h("div", { class: "part" }, content()),
   );
 }

@@ -1,11 +1,11 @@
 // @ts-check
 /** The sites in which instances are sold, and what customers call them. */
-import { ask, read } from "./api.js";
+import { callApi, read } from "./api.js";
 import { h } from "./dom.js";
 import { field, formDialog } from "./dialog.js";
-import { offer } from "./frame.js";
+import { buttonIfAllowed } from "./frame.js";
 import { quiet, table } from "./lists.js";
-import { emptyState, loaded, panel } from "./parts.js";
+import { emptyState, panel, whenLoaded } from "./parts.js";
 import { shellLine } from "./run_request.js";
 
 /** @typedef {{site: string, title: string, plans: string[], sold_out: string[]}} Location */
@@ -19,7 +19,7 @@ export const locationsView = () =>
   panel(
     "",
     {},
-    loaded(readLocations(), ({ items }) =>
+    whenLoaded(readLocations(), ({ items }) =>
       items.length ? locationTable(items) : emptyState(
         "location",
         "No locations yet",
@@ -34,9 +34,9 @@ const locationTable = (locations) =>
     Site: ({ site }) => site,
     Title: ({ title }) => h("span", { class: "anywhere" }, title),
     "Available plans": (/** @type {Location} */ { plans, sold_out }) =>
-      plans.filter((one) => !sold_out.includes(one)).join(", "),
+      plans.filter((plan) => !sold_out.includes(plan)).join(", "),
     "Sold out": ({ sold_out }) => sold_out.join(", "),
-    "": (one) => offer("Set title…", { needs: "admin", whole: true }, () => titleDialog(one)),
+    "": (location) => buttonIfAllowed("Set title…", { needs: "admin", unscoped: true }, () => titleDialog(location)),
   });
 
 /** @param {Location} location */
@@ -50,6 +50,6 @@ function titleDialog({ site, title }) {
     ],
     command: () => shellLine(["better-compute", "locations", "set", site, "--title", values.title.trim()]),
     submit: () =>
-      ask(`/v1/locations/${encodeURIComponent(site)}`, { method: "PUT", body: { title: values.title.trim() } }),
+      callApi(`/v1/locations/${encodeURIComponent(site)}`, { method: "PUT", body: { title: values.title.trim() } }),
   });
 }

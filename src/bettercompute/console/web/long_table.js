@@ -1,10 +1,10 @@
 // @ts-check
 /** A table of any length: its order, its heads and the keys. Only visible rows are drawn. */
 import { h } from "./dom.js";
-import { asked, draw, want } from "./frame.js";
+import { draw, setUrlParams, urlParam } from "./frame.js";
 import { capitalized } from "./words.js";
 
-const ROW_PX = 32, ROWS_BEYOND = 10;
+const ROW_PX = 32, OVERSCAN_ROWS = 10;
 const compare = new Intl.Collator("en", { numeric: true }).compare;
 
 /** The table that was drawn last. @type {LongTable<any> | null} */
@@ -16,58 +16,59 @@ export class LongTable {
   /** The id of the row that the keys are at. */ current = "";
   /** @type {Element | null} */ #element = null;
   /** How far it was scrolled, for the way back from another view. */ #top_px = 0;
-  /** What `order` was made from. */ #arranged = { wish: "", version: -1, isHeld: false };
+  /** What `order` was made from. */ #arranged = { searchKey: "", version: -1, isFrozen: false };
 
-  /** `usual`: the order until a head is pressed. `pick`: what the key x does.
-   * @param {{label: string, items: Map<string, Item>, usual: (a: Item, b: Item) => number, sortText: (item: Item, column: string) => string, pick?: (id: string) => void}} kind */
-  constructor(kind) {
-    this.kind = kind;
+  /** `defaultOrder` applies until a head is pressed. `pick`: what the key x does.
+   * @param {{label: string, items: Map<string, Item>, defaultOrder: (a: Item, b: Item) => number, sortText: (item: Item, column: string) => string, pick?: (id: string) => void}} options */
+  constructor(options) {
+    this.options = options;
   }
 
-  /** The address says `sort=site`, or `sort=-site` for a falling order. */
+  /** The URL says `sort=site`, or `sort=-site` for a falling order. */
   get #sorted() {
-    const key = asked("sort").replace(/^-/, "");
-    return key ? { key, falling: key !== asked("sort") } : null;
+    const key = urlParam("sort").replace(/^-/, "");
+    return key ? { key, isDescending: key !== urlParam("sort") } : null;
   }
 
   /** While somebody works in the table, its rows keep their places and new ones go to the end.
    * @param {Item[]} found @param {{text: string, version: number, isUsed?: boolean}} by what they were found */
   arrange(found, { text, version, isUsed = false }) {
-    const wish = JSON.stringify([text, this.#sorted]), before = this.#arranged;
+    const searchKey = JSON.stringify([text, this.#sorted]), before = this.#arranged;
     isUsed ||= document.querySelector(".table:hover, .table tbody:focus-within") !== null;
-    const isHeld = isUsed && wish === before.wish;
-    if (wish === before.wish && version === before.version && (isHeld || !before.isHeld)) return;
-    if (wish !== before.wish && !this.#element?.isConnected) this.#top_px = 0;
-    this.#arranged = { wish, version, isHeld };
-    this.order = isHeld
-      ? [...new Set([...this.order.filter((id) => this.kind.items.has(id)), ...found.map(({ id }) => id)])]
+    const isFrozen = isUsed && searchKey === before.searchKey;
+    const wasReleased = before.isFrozen && !isFrozen;
+    if (searchKey === before.searchKey && version === before.version && !wasReleased) return;
+    if (searchKey !== before.searchKey && !this.#element?.isConnected) this.#top_px = 0;
+    this.#arranged = { searchKey, version, isFrozen };
+    this.order = isFrozen
+      ? [...new Set([...this.order.filter((id) => this.options.items.has(id)), ...found.map(({ id }) => id)])]
       : this.#inOrder(found).map(({ id }) => id);
   }
 
   /** @param {Item[]} found */
   #inOrder(found) {
-    if (!this.#sorted) return found.toSorted(this.kind.usual);
-    const { key, falling } = this.#sorted;
-    // The collator would take "1,024" for two numbers. The address may name a column that there is not.
+    if (!this.#sorted) return found.toSorted(this.options.defaultOrder);
+    const { key, isDescending } = this.#sorted;
+    // The collator would take "1,024" for two numbers. The URL may name a column that there is not.
     const sortText = (/** @type {Item} */ item) =>
-      String(this.kind.sortText(item, key) ?? "").replaceAll(/(?<=\d),(?=\d{3}\b)/g, "");
+      String(this.options.sortText(item, key) ?? "").replaceAll(/(?<=\d),(?=\d{3}\b)/g, "");
     return found.map((item) => ({ item, text: sortText(item) }))
-      .sort((a, b) => (falling ? -1 : 1) * compare(a.text, b.text) || (a.item.id < b.item.id ? -1 : 1))
+      .sort((a, b) => (isDescending ? -1 : 1) * compare(a.text, b.text) || (a.item.id < b.item.id ? -1 : 1))
       .map(({ item }) => item);
   }
 
-  /** A head that sorts by its column. The address has `name`. @param {string} name @param {string} [title] */
+  /** A head that sorts by its column. The URL has `name`. @param {string} name @param {string} [title] */
   head(name, title = capitalized(name)) {
     const sorted = this.#sorted?.key === name ? this.#sorted : null;
-    const onclick = () => want({ sort: !sorted ? name : sorted.falling ? "" : `-${name}` });
-    const [direction, arrow] = !sorted ? [null, ""] : sorted.falling ? ["descending", " ↓"] : ["ascending", " ↑"];
+    const onclick = () => setUrlParams({ sort: !sorted ? name : sorted.isDescending ? "" : `-${name}` });
+    const [direction, arrow] = !sorted ? [null, ""] : sorted.isDescending ? ["descending", " ↓"] : ["ascending", " ↑"];
     return h("th", { "aria-sort": direction }, h("button", { type: "button", class: "head", onclick }, title + arrow));
   }
 
   /** @param {any[]} heads @param {(item: Item) => any[]} cells @param {(item: Item) => string | null} [classOf] */
   view(heads, cells, classOf = () => null) {
     shown = this;
-    const { order } = this, drawn = Math.ceil(innerHeight / ROW_PX) + 2 * ROWS_BEYOND;
+    const { order } = this, rowCount = Math.ceil(innerHeight / ROW_PX) + 2 * OVERSCAN_ROWS;
     if (this.#element?.isConnected) this.#top_px = this.#element.scrollTop;
     const scrolled = Math.floor(this.#top_px / ROW_PX);
     const mounted = (/** @type {Element} */ element) => {
@@ -76,10 +77,11 @@ export class LongTable {
       // Once it is in the page.
       queueMicrotask(() => element.scrollTo({ top }));
     };
-    const first = Math.max(0, Math.min(scrolled - ROWS_BEYOND, order.length - drawn));
+    const first = Math.max(0, Math.min(scrolled - OVERSCAN_ROWS, order.length - rowCount));
     const space = (/** @type {string} */ key, /** @type {number} */ rows) =>
       h("tr", { key, class: "space", "aria-hidden": "true" }, h("td", { height: rows * ROW_PX }));
-    const rows = order.slice(first, first + drawn).flatMap((id) => this.kind.items.get(id) ?? []).map((item, index) =>
+    const items = order.slice(first, first + rowCount).flatMap((id) => this.options.items.get(id) ?? []);
+    const rows = items.map((item, index) =>
       h(
         "tr",
         { key: item.id, "data-id": item.id, "aria-rowindex": first + index + 2, class: classOf(item) },
@@ -91,14 +93,14 @@ export class LongTable {
       { key: "table", class: "table", onscroll: draw, mounted },
       h(
         "table",
-        { role: "grid", "aria-label": this.kind.label, "aria-rowcount": order.length + 1 },
+        { role: "grid", "aria-label": this.options.label, "aria-rowcount": order.length + 1 },
         h("thead", null, h("tr", null, heads)),
         h(
           "tbody",
           null,
           space("rows before", first),
           rows,
-          space("rows after", Math.max(0, order.length - first - drawn)),
+          space("rows after", Math.max(0, order.length - first - rowCount)),
         ),
       ),
     );
@@ -113,7 +115,7 @@ export function tableKeys(event) {
   const moves = { ArrowDown: 1, ArrowUp: -1, PageDown: page, PageUp: -page, Home: -Infinity, End: Infinity };
   const by = /** @type {Record<string, number>} */ (moves)[event.key];
   table.current = document.activeElement?.closest("tr")?.dataset.id ?? table.current;
-  if (event.key === "x" && order.includes(table.current)) table.kind.pick?.(table.current);
+  if (event.key === "x" && order.includes(table.current)) table.options.pick?.(table.current);
   if (by === undefined) return;
   event.preventDefault();
   const index = Math.max(0, Math.min(order.length - 1, order.indexOf(table.current) + by));

@@ -1,18 +1,19 @@
 // @ts-check
-/** `Inspect…`, `Check…`, `Deploy…` and `Wipe…`: one dialog, which shows each disk that is overwritten before it asks. */
-import { ask, read } from "./api.js";
+/** `Inspect…`, `Check…`, `Deploy…` and `Wipe…`: one dialog, which shows each disk that is overwritten before it
+ * asks. */
+import { callApi, read } from "./api.js";
 import { customerName } from "./customer_names.js";
-import { checkbox, choice, field, fields, fold, formDialog } from "./dialog.js";
+import { checkbox, choice, field, fieldRow, fold, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { draw, go, offer, refusal } from "./frame.js";
-import { duration_ms, entries } from "./inputs.js";
+import { buttonIfAllowed, draw, isAllowed, navigate } from "./frame.js";
+import { parseDuration_ms, splitList } from "./inputs.js";
 import { keysField, userDataField } from "./instance_fields.js";
-import { missing, quiet, withCode } from "./lists.js";
+import { loadingOrError, quiet, withCode } from "./lists.js";
 import { ADMIN, compareNames, isBusy, OPERATOR } from "./machines.js";
 import { Preview } from "./preview.js";
 import { shellLine } from "./run_request.js";
 import { seedOf } from "./system_request.js";
-import { counted, lasting, number, size } from "./words.js";
+import { counted, durationText, number, size } from "./words.js";
 
 /** @typedef {import("./machines.js").Machine} Machine */
 /** @typedef {{id: string, size_bytes: number, model: string}} Disk */
@@ -33,22 +34,24 @@ const isInUse = ({ tenant, unconfirmed, state, node_state }) =>
 
 /** The buttons for what can be done to some of these machines now. @param {Machine[]} machines */
 export function workflowButtons(machines) {
-  const idle = machines.filter((one) => !isBusy(one)), inspected = idle.filter(({ state }) => state !== "new");
+  const idle = machines.filter((machine) => !isBusy(machine)), inspected = idle.filter(({ state }) => state !== "new");
   return [
-    idle.length > 0 && offer("Inspect…", OPERATOR, () => new WorkflowForm("Inspect", idle).open()),
+    idle.length > 0 && buttonIfAllowed("Inspect…", OPERATOR, () => new WorkflowForm("Inspect", idle).open()),
     checkButton("Check…", machines),
     inspected.length > 0 &&
-    ["Deploy", "Wipe"].map((verb) => offer(`${verb}…`, ADMIN, () => new WorkflowForm(verb, inspected).open())),
+    ["Deploy", "Wipe"].map((verb) =>
+      buttonIfAllowed(`${verb}…`, ADMIN, () => new WorkflowForm(verb, inspected).open())
+    ),
   ];
 }
 
 /** A machine in use cannot be checked. A failed burn-in needs another, so the form can begin with one.
  * @param {string} name @param {Machine[]} machines */
 export function checkButton(name, machines, burn_in_ms = 0) {
-  const free = machines.filter((one) => !isBusy(one) && !isInUse(one));
-  return free.length > 0 && offer(name, OPERATOR, () => {
+  const free = machines.filter((machine) => !isBusy(machine) && !isInUse(machine));
+  return free.length > 0 && buttonIfAllowed(name, OPERATOR, () => {
     const form = new WorkflowForm("Check", free);
-    form.values.burn_in = burn_in_ms ? lasting(burn_in_ms) : "";
+    form.values.burn_in = burn_in_ms ? durationText(burn_in_ms) : "";
     form.open();
   });
 }
@@ -57,16 +60,16 @@ class WorkflowForm {
   /** @type {Record<string, any>} */
   values = { disk: "", serials: "", level: "clear", wipe: "", at_once: "10", tenant: "", typed: "" };
   /** Why each machine is in use, as the last plan with it has said. @type {Map<string, string>} */
-  #uses = new Map();
+  #whyInUse = new Map();
   /** @type {Preview<{machines: Planned[], image: {sha256: string} | null, approvals_required: number}>} */
-  #plan = new Preview(() => this.#question(), async (body) => {
-    const plan = await ask(PATH, {
+  #plan = new Preview(() => this.#request(), async (body) => {
+    const plan = await callApi(PATH, {
       method: "POST",
       body: { ...body, interrupt: this.action !== "check", dry_run: true },
     });
-    // Only the control plane knows of a node that runs on the machine under another name.
+    // The plan may find more machines in use, such as one whose node has another name. Those are unticked.
     for (const { name, in_use, message } of plan.machines) {
-      this.#uses.set(name, message);
+      this.#whyInUse.set(name, message);
       if (!in_use || this.inUse.has(name)) continue;
       this.inUse.add(name);
       this.ticked.delete(name);
@@ -90,12 +93,13 @@ class WorkflowForm {
       button: () => `${this.verb} ${counted(this.ticked.size, "machine")}`,
       content: () => this.#content(),
       isReady: () =>
-        this.#plan.current !== null && (!this.#asksToType || this.values.typed.trim().toLowerCase() === this.#toType),
+        this.#plan.current !== null &&
+        (!this.#needsConfirmation || this.values.typed.trim().toLowerCase() === this.#textToConfirm),
       destroys: () => this.#writesDisks,
       command: () => this.#command(),
       submit: async (key) => {
-        const { rollout } = await ask(PATH, { method: "POST", body: this.#order(), key });
-        go(`/console/runs/${rollout.rollout_id}`);
+        const { rollout } = await callApi(PATH, { method: "POST", body: this.#boundRequest(), key });
+        navigate(`/console/runs/${rollout.rollout_id}`);
       },
     });
   }
@@ -108,22 +112,22 @@ class WorkflowForm {
     return this.action === "deploy" || this.action === "wipe";
   }
 
-  get #asksToType() {
+  get #needsConfirmation() {
     return this.ticked.size > 0 && (this.#writesDisks || this.#interrupts);
   }
 
-  get #toType() {
+  get #textToConfirm() {
     return this.ticked.size === 1 ? [...this.ticked][0] : String(this.ticked.size);
   }
 
-  /** @returns {Record<string, any>} */
-  #question() {
+  /** The request as the fields state it. It throws if one cannot be read. @returns {Record<string, any>} */
+  #request() {
     const { action, values } = this, machines = this.names.filter((name) => this.ticked.has(name));
     if (!machines.length) throw new Error("Select a machine.");
     const body = { action, machines, max_concurrency: values.at_once.trim() || "10" };
     if (action === "inspect") return { ...body, stay: Boolean(values.stay) };
-    if (action === "check") return { ...body, burn_in_ms: duration_ms(values.burn_in) || 0 };
-    const disks = entries(values.disk === "serials" ? values.serials : values.disk);
+    if (action === "check") return { ...body, burn_in_ms: parseDuration_ms(values.burn_in) || 0 };
+    const disks = splitList(values.disk === "serials" ? values.serials : values.disk);
     if (values.disk && !disks.length) throw new Error("Name a disk by its serial.");
     if (action === "wipe") return { ...body, disks, level: values.level };
     if (!values.image) throw new Error("Choose an image.");
@@ -140,12 +144,12 @@ class WorkflowForm {
   }
 
   /** The request, bound to the disks and the image that were shown. */
-  #order() {
+  #boundRequest() {
     const plan = this.#plan.current;
     if (!plan) throw new Error("The form has changed: wait for its disks.");
     const named = plan.machines.map(({ name, disks }) => [name, disks.map(({ id }) => id || "unnamed")]);
     return {
-      ...this.#question(),
+      ...this.#request(),
       interrupt: this.#interrupts,
       disks_by_machine: this.#writesDisks ? Object.fromEntries(named) : {},
       image_sha256: plan.image?.sha256 ?? "",
@@ -153,7 +157,7 @@ class WorkflowForm {
   }
 
   #command() {
-    const { action, machines, disks = [], ssh_keys = [], stay, start, ...body } = this.#question();
+    const { action, machines, disks = [], ssh_keys = [], stay, start, ...body } = this.#request();
     const line = shellLine([
       ...["better-compute", "machines", action, ...machines],
       ...["image", "tenant", "wipe", "level", "max_concurrency"].flatMap((name) =>
@@ -163,7 +167,7 @@ class WorkflowForm {
       ...ssh_keys.flatMap((/** @type {string} */ key) => ["--ssh-key", key]),
       ...body.with_bcd ? ["--with-bcd"] : [],
       ...stay ? ["--stay"] : [],
-      ...body.burn_in_ms ? ["--burn-in", lasting(body.burn_in_ms)] : [],
+      ...body.burn_in_ms ? ["--burn-in", durationText(body.burn_in_ms)] : [],
       ...start === "kexec" ? ["--start", start] : [],
       ...this.#interrupts ? ["--interrupt"] : [],
     ]);
@@ -176,7 +180,7 @@ class WorkflowForm {
   #content() {
     const { values, names, inUse } = this, plan = this.#plan;
     plan.watch();
-    const planned = new Map(plan.current?.machines.map((one) => [one.name, one]));
+    const planned = new Map(plan.current?.machines.map((machine) => [machine.name, machine]));
     const used = names.filter((name) => inUse.has(name));
     const loses = this.#writesDisks ? "lose all data on these disks" : "restart";
     return [
@@ -190,7 +194,8 @@ class WorkflowForm {
         h("p", { class: "alarm", "aria-live": "polite", hidden: !plan.problem }, withCode(plan.problem)),
         Boolean(plan.value?.approvals_required) && quiet("No machine goes down before the approvers have signed."),
       ),
-      this.#asksToType && h("div", { key: "typed" }, field(`Type ${this.#toType} to confirm`, values, "typed")),
+      this.#needsConfirmation &&
+      h("div", { key: "typed" }, field(`Type ${this.#textToConfirm} to confirm`, values, "typed")),
     ];
   }
 
@@ -220,7 +225,7 @@ class WorkflowForm {
           h(
             "span",
             null,
-            [disks, leftOut && `leaves out ${leftOut}`, this.#uses.get(name)].filter(Boolean).join("; "),
+            [disks, leftOut && `leaves out ${leftOut}`, this.#whyInUse.get(name)].filter(Boolean).join("; "),
             warning && h("p", { class: "alarm" }, withCode(warning)),
           ),
         );
@@ -233,14 +238,14 @@ class WorkflowForm {
     if (action === "inspect") {
       return [
         quiet("Each boots into the ramdisk and reports its hardware. No disk is written."),
-        !refusal(ADMIN) && checkbox("Stay in the ramdisk, for rescue and burn-in", values, "stay"),
-        atOnce && fields(atOnce),
+        isAllowed(ADMIN) && checkbox("Stay in the ramdisk, for rescue and burn-in", values, "stay"),
+        atOnce && fieldRow(atOnce),
       ];
     }
     if (action === "check") {
       return [
         quiet("Each boots into the ramdisk, which tests its BMC, network boot, console and disks. No disk is written."),
-        fields(field("Burn-in", values, "burn_in", { placeholder: "e.g. 2h; empty: none" }), atOnce),
+        fieldRow(field("Burn-in", values, "burn_in", { placeholder: "e.g. 2h; empty: none" }), atOnce),
       ];
     }
     const rules = action === "wipe"
@@ -249,9 +254,9 @@ class WorkflowForm {
     const options = Object.entries({ ...rules, serials: "By serial number" }).map(([value, text]) => ({ value, text }));
     const disks = choice("Disks", values, "disk", options);
     const serials = values.disk === "serials" && field("Serial numbers", values, "serials");
-    if (action === "wipe") return [fields(choice("Level", values, "level", LEVELS), disks, atOnce), serials];
+    if (action === "wipe") return [fieldRow(choice("Level", values, "level", LEVELS), disks, atOnce), serials];
     return [
-      fields(this.#imageChoice(), disks, atOnce),
+      fieldRow(this.#imageChoice(), disks, atOnce),
       serials,
       field("Customer", values, "tenant", { placeholder: "empty for a node of your own" }),
       values.tenant.trim() !== "" && checkbox("With bcd, which gets no secrets there", values, "with_bcd"),
@@ -271,7 +276,7 @@ class WorkflowForm {
 
   #imageChoice() {
     const reading = read("/v1/images?backups=false&limit=500"), { values } = this;
-    if (!reading.value) return missing(reading);
+    if (!reading.value) return loadingOrError(reading);
     if (reading.value.next) return field("Image", values, "image");
     const names = /** @type {any[]} */ (reading.value.items)
       .filter(({ owner, format }) => !owner && format !== "ramdisk").map(({ name }) => name);

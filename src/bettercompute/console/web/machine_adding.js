@@ -1,9 +1,9 @@
 // @ts-check
 /** The dialogs that add machines: a pasted list, or one that has asked to boot. */
-import { ask } from "./api.js";
-import { field, fields, formDialog } from "./dialog.js";
+import { callApi } from "./api.js";
+import { field, fieldRow, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { labels } from "./inputs.js";
+import { parseLabels } from "./inputs.js";
 import { quiet, withCode } from "./lists.js";
 import { Preview } from "./preview.js";
 import { shellLine } from "./run_request.js";
@@ -13,21 +13,21 @@ const FAULTS_MAX = 50;
 
 export function importDialog() {
   const values = { text: "", columns: "" };
-  const renamed = () => values.columns.split(",").map((one) => one.trim()).filter(Boolean);
+  const renamings = () => values.columns.split(",").map((pair) => pair.trim()).filter(Boolean);
   const body = () => ({
     text: values.text,
     columns: Object.fromEntries(
-      renamed().map((one) => {
-        const [, title, column] = /^(.*)=(.*)$/.exec(one) ?? [];
-        if (!title) throw new Error(`"${one}" renames no column: write it as NIC1 MAC=mac.`);
+      renamings().map((pair) => {
+        const [, title, column] = /^(.*)=(.*)$/.exec(pair) ?? [];
+        if (!title) throw new Error(`"${pair}" renames no column: write it as NIC1 MAC=mac.`);
         return [title.trim(), column.trim()];
       }),
     ),
   });
-  const preview = new Preview(body, async (asked) => {
-    const list = await ask("/v1/machine-lists", { method: "POST", body: asked });
+  const preview = new Preview(body, async (request) => {
+    const list = await callApi("/v1/machine-lists", { method: "POST", body: request });
     if (list.faults.length) return list;
-    return { ...list, ...await ask("/v1/machines", { method: "POST", body: { ...asked, dry_run: true } }) };
+    return { ...list, ...await callApi("/v1/machines", { method: "POST", body: { ...request, dry_run: true } }) };
   });
   formDialog("Import machines", {
     button: "Add",
@@ -45,9 +45,9 @@ export function importDialog() {
     command: () =>
       shellLine([
         ...["better-compute", "machines", "add", "--file", "machines.csv"],
-        ...renamed().flatMap((one) => ["--column", one]),
+        ...renamings().flatMap((pair) => ["--column", pair]),
       ]),
-    submit: (key) => ask("/v1/machines", { method: "POST", body: body(), key }),
+    submit: (key) => callApi("/v1/machines", { method: "POST", body: body(), key }),
   });
 }
 
@@ -85,7 +85,7 @@ export function addDialog({ mac, site, agent }) {
   formDialog(`Add the machine ${mac}`, {
     button: "Add",
     content: () => [
-      fields(
+      fieldRow(
         field("Name", values, "name", { required: true, placeholder: "e.g. rack7-u12" }),
         field("Labels", values, "labels", { placeholder: "e.g. rack=7" }),
       ),
@@ -96,14 +96,14 @@ export function addDialog({ mac, site, agent }) {
       shellLine([
         ...["better-compute", "machines", "add", values.name.trim() || "NAME"],
         ...["--mac", mac, "--site", site, "--agent", agent],
-        ...Object.entries(labels(values.labels)).flatMap((pair) => ["--label", pair.join("=")]),
+        ...Object.entries(parseLabels(values.labels)).flatMap((pair) => ["--label", pair.join("=")]),
       ]),
     async submit(key) {
-      const body = { machines: [{ name: values.name.trim(), mac, site, agent, labels: labels(values.labels) }] };
+      const body = { machines: [{ name: values.name.trim(), mac, site, agent, labels: parseLabels(values.labels) }] };
       // The same request would give a machine of this name another address.
-      const { updated } = await ask("/v1/machines", { method: "POST", body: { ...body, dry_run: true } });
+      const { updated } = await callApi("/v1/machines", { method: "POST", body: { ...body, dry_run: true } });
       if (updated.length) throw new Error(`There is a machine ${updated[0]} already: choose another name.`);
-      await ask("/v1/machines", { method: "POST", body, key });
+      await callApi("/v1/machines", { method: "POST", body, key });
     },
   });
 }

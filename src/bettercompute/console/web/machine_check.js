@@ -1,16 +1,16 @@
 // @ts-check
 /** The result of a machine's hardware check, and the two ways out of a failure. */
-import { ask } from "./api.js";
+import { callApi } from "./api.js";
 import { failureLines, findingsTable, outcomeBadge } from "./checks.js";
 import { field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { offer } from "./frame.js";
+import { buttonIfAllowed } from "./frame.js";
 import { time } from "./lists.js";
 import { checkButton } from "./machine_acts.js";
 import { ADMIN, isBusy } from "./machines.js";
 import { notice, panel } from "./parts.js";
 import { shellLine } from "./run_request.js";
-import { lasting } from "./words.js";
+import { durationText } from "./words.js";
 
 /** @typedef {import("./machines.js").Machine & Record<string, any>} Detail */
 
@@ -25,7 +25,7 @@ export const checkNotice = (machine) =>
       "div",
       { class: "actions" },
       checkButton("Check again…", [machine], machine.check.burn_in_ms),
-      offer("Clear the failure…", ADMIN, () => clearDialog(machine.name)),
+      buttonIfAllowed("Clear the failure…", ADMIN, () => clearDialog(machine.name)),
     ),
   );
 
@@ -40,7 +40,7 @@ export const checkPanel = ({ outcome, checked_at, cleared_by, burn_in_ms, checks
       outcomeBadge(outcome),
       " Checked ",
       time(checked_at),
-      burn_in_ms > 0 && ` with a burn-in of ${lasting(burn_in_ms)}`,
+      burn_in_ms > 0 && ` with a burn-in of ${durationText(burn_in_ms)}`,
       cleared_by && `, and cleared by ${cleared_by}`,
     ),
     findingsTable(checks),
@@ -56,6 +56,6 @@ function clearDialog(name) {
       field("Reason", values, "why", { required: true, placeholder: "e.g. sold without a console" }),
     ],
     command: () => shellLine(["better-compute", "machines", "check", name, "--clear-failure", "--why", values.why]),
-    submit: (key) => ask(`/v1/machines/${name}/clear-failure`, { method: "POST", body: values, key }),
+    submit: (key) => callApi(`/v1/machines/${name}/clear-failure`, { method: "POST", body: values, key }),
   });
 }

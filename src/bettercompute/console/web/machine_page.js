@@ -1,26 +1,27 @@
 // @ts-check
 /** One machine: what it does, how far its boot has come, its hardware, and the records of its wipes. */
-import { ask, read } from "./api.js";
+import { callApi, read } from "./api.js";
 import { customerLink, customerName } from "./customer_names.js";
 import { choice, field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { go, offer } from "./frame.js";
-import { facts, missing, nodeLink, pages, quiet, table, time, withCode } from "./lists.js";
+import { buttonIfAllowed, navigate } from "./frame.js";
+import { facts, loadingOrError, nodeLink, pagedList, quiet, table, time, withCode } from "./lists.js";
 import { workflowButtons } from "./machine_acts.js";
 import { checkNotice, checkPanel } from "./machine_check.js";
 import { consoleDialog, powerDialog, powerView, rotateDialog } from "./machine_power.js";
-import { ACTIONS, ADMIN, isBusy, machineBadges, OPERATOR, standing } from "./machines.js";
+import { ACTIONS, ADMIN, isBusy, machineBadges, OPERATOR, workflowText } from "./machines.js";
 import { connectionBadge } from "./node_status.js";
 import { badge, columns, moreMenu, notice, pageHead, panel } from "./parts.js";
 import { shellLine } from "./run_request.js";
 import { runBadge } from "./runs.js";
-import { counted, labelled, size } from "./words.js";
+import { counted, labelsText, size } from "./words.js";
 
 /** @typedef {import("./machines.js").Machine & Record<string, any>} Detail */
 
 const EVERY_MS = 2_000, BACK = { name: "Machines", href: "/console/machines" };
+const CANCELLABLE_STEPS = ["", "prepare", "boot", "console", "check"];
 /** What to check if a boot stops after each step. @type {Record<string, string>} */
-const CURES = {
+const BOOT_FIXES = {
   "": "Check its power, its cable and its MAC address, and put the network first in its boot order.",
   dhcp: "Check that it gets an address and reaches the site agent by TFTP and HTTP, and switch Secure Boot off.",
   script: "iPXE runs, but has not fetched the kernel. Its console shows the error.",
@@ -34,7 +35,7 @@ export function machinePage(name) {
   const path = `/v1/machines/${name}`, reading = read(path, EVERY_MS);
   /** @type {Detail} */ const machine = reading.value;
   if (!machine) {
-    return [pageHead(name, { back: BACK }), missing(reading), reading.failure?.status === 404 && erasures(path)];
+    return [pageHead(name, { back: BACK }), loadingOrError(reading), reading.failure?.status === 404 && erasures(path)];
   }
   const { image, tenant, in_ramdisk, workflow } = machine;
   const lead = [tenant && ["Rented to ", customerLink(tenant)], image, in_ramdisk && "Running the ramdisk"];
@@ -43,12 +44,12 @@ export function machinePage(name) {
       back: BACK,
       beside: machineBadges(machine),
       lead: lead.filter(Boolean).map((part) => h("span", null, part)),
-      actions: acts(machine),
+      actions: machineActions(machine),
     }),
     machine.unconfirmed && notice(
       "warn",
       h("p", null, "The database was restored, and does not know who has rented this machine since the backup."),
-      offer("Confirm…", ADMIN, () => confirmDialog(machine)),
+      buttonIfAllowed("Confirm…", ADMIN, () => confirmDialog(machine)),
     ),
     checkNotice(machine),
     workflow && workflow.reason !== "check-failed" && workflowView(workflow, machine.boot_step),
@@ -60,15 +61,15 @@ export function machinePage(name) {
 }
 
 /** @param {Detail} machine */
-const acts = (machine) => [
-  machine.bmc && offer("Power…", OPERATOR, () => powerDialog(machine)),
+const machineActions = (machine) => [
+  machine.bmc && buttonIfAllowed("Power…", OPERATOR, () => powerDialog(machine)),
   !machine.unconfirmed && workflowButtons([machine]),
-  isBusy(machine) && ["", "prepare", "boot", "console", "check"].includes(machine.step) &&
-  offer("Cancel…", OPERATOR, () => cancelDialog(machine.name)),
+  isBusy(machine) && CANCELLABLE_STEPS.includes(machine.step) &&
+  buttonIfAllowed("Cancel…", OPERATOR, () => cancelDialog(machine.name)),
   moreMenu(
-    machine.bmc && offer("Console…", OPERATOR, () => consoleDialog(machine)),
-    machine.bmc && offer("BMC password…", ADMIN, () => rotateDialog(machine)),
-    !isBusy(machine) && offer("Remove…", ADMIN, () => removeDialog(machine.name)),
+    machine.bmc && buttonIfAllowed("Console…", OPERATOR, () => consoleDialog(machine)),
+    machine.bmc && buttonIfAllowed("BMC password…", ADMIN, () => rotateDialog(machine)),
+    !isBusy(machine) && buttonIfAllowed("Remove…", ADMIN, () => removeDialog(machine.name)),
   ),
 ];
 
@@ -80,12 +81,12 @@ function workflowView(workflow, boot_step) {
   return panel(
     isOpen ? ACTIONS[type].doing : `Last run: ${type}`,
     { actions: h("a", { class: "button", href: `/console/runs/${rollout_id}` }, "Open the run") },
-    h("p", null, runBadge(state), state !== "succeeded" && ` ${standing(workflow, boot_step)}`),
+    h("p", null, runBadge(state), state !== "succeeded" && ` ${workflowText(workflow, boot_step)}`),
     message && quiet(withCode(message)),
     isBooting && bootSteps(boot_step),
-    isBooting && !message && quiet("If it stops here: ", CURES[boot_step]),
+    isBooting && !message && quiet("If it stops here: ", BOOT_FIXES[boot_step]),
     differences.length > 0 &&
-      h("ul", { "aria-label": "changed hardware" }, differences.map((one) => h("li", null, one))),
+      h("ul", { "aria-label": "changed hardware" }, differences.map((text) => h("li", null, text))),
   );
 }
 
@@ -94,40 +95,43 @@ const bootSteps = (reached) =>
   h(
     "p",
     { class: "boot-steps quiet" },
-    Object.keys(CURES).filter(Boolean).map((step, index) => [
+    Object.keys(BOOT_FIXES).filter(Boolean).map((step, index) => [
       index > 0 && " › ",
       h("span", { "aria-current": step === reached && "step" }, step),
     ]),
   );
 
 /** @param {string[]} names */
-const tallied = (names) =>
+const countsText = (names) =>
   [...Map.groupBy(names, (name) => name)].map(([name, { length }]) => `${length} × ${name}`).join(", ");
 
-/** @param {Detail} one */
-function overview(one) {
-  const { hardware } = one;
+/** @param {Detail} machine */
+function overview(machine) {
+  const { hardware } = machine;
   return columns(
     panel(
       "Details",
       {},
       facts({
-        "MAC address": h("code", null, one.mac),
-        Site: [one.site, one.agent ? [", booted by ", nodeLink(one.agent)] : ", which has no single site agent"],
-        Node: one.node_state && [nodeLink(one.name), " ", connectionBadge(one.node_state)],
-        Ramdisk: one.in_ramdisk && nodeLink(one.ramdisk_node),
-        BMC: one.bmc && one.bmc + (one.bmc_user && ` as ${one.bmc_user}`),
-        "Secure Boot": one.secure_boot && "Yes",
-        "Tagged VLAN": one.tagged_vlan || "",
-        "Kernel arguments": one.kernel_args,
-        "Port profile": one.port_profile,
-        "Switch port": one.port_at_boot ? "May be in the boot network" : "",
-        Power: powerView(one),
-        Customer: customerLink(one.tenant ?? ""),
-        "Rented since": time(one.rented_since),
-        Labels: labelled(one.labels),
-        Variables: labelled(one.variables),
-        Added: [time(one.created_at), ` by ${one.created_by}`],
+        "MAC address": h("code", null, machine.mac),
+        Site: [
+          machine.site,
+          machine.agent ? [", booted by ", nodeLink(machine.agent)] : ", which has no single site agent",
+        ],
+        Node: machine.node_state && [nodeLink(machine.name), " ", connectionBadge(machine.node_state)],
+        Ramdisk: machine.in_ramdisk && nodeLink(machine.ramdisk_node),
+        BMC: machine.bmc && machine.bmc + (machine.bmc_user && ` as ${machine.bmc_user}`),
+        "Secure Boot": machine.secure_boot && "Yes",
+        "Tagged VLAN": machine.tagged_vlan || "",
+        "Kernel arguments": machine.kernel_args,
+        "Port profile": machine.port_profile,
+        "Switch port": machine.port_at_boot ? "May be in the boot network" : "",
+        Power: powerView(machine),
+        Customer: customerLink(machine.tenant ?? ""),
+        "Rented since": time(machine.rented_since),
+        Labels: labelsText(machine.labels),
+        Variables: labelsText(machine.variables),
+        Added: [time(machine.created_at), ` by ${machine.created_by}`],
       }),
     ),
     panel(
@@ -135,12 +139,12 @@ function overview(one) {
       { lead: !hardware && "Inspect the machine to record its hardware." },
       facts({
         Model: hardware && `${hardware.vendor} ${hardware.product}`.trim(),
-        "Serial number": hardware?.serial || one.serial,
-        UUID: one.uuid && h("code", null, one.uuid),
-        CPUs: hardware?.cores && `${tallied(hardware.processors)}, ${counted(hardware.cores, "core")}`,
+        "Serial number": hardware?.serial || machine.serial,
+        UUID: machine.uuid && h("code", null, machine.uuid),
+        CPUs: hardware?.cores && `${countsText(hardware.processors)}, ${counted(hardware.cores, "core")}`,
         Memory: hardware && size(hardware.memory_bytes),
-        GPUs: hardware && tallied(hardware.gpus),
-        Inspected: one.inspected_at && [time(one.inspected_at), ` under ${one.firmware.toUpperCase()}`],
+        GPUs: hardware && countsText(hardware.gpus),
+        Inspected: machine.inspected_at && [time(machine.inspected_at), ` under ${machine.firmware.toUpperCase()}`],
       }),
     ),
   );
@@ -160,12 +164,12 @@ const erasures = (path) =>
   read(`${path}/erasures`).value?.items.length > 0 && panel(
     "Erasures",
     {},
-    pages(`${path}/erasures`, "", (items) =>
+    pagedList(`${path}/erasures`, "", (items) =>
       table(items, "command_id", {
         Finished: ({ ended_at }) => time(ended_at),
         Level: ({ level }) => level,
         Disks: ({ disks }) =>
-          disks.map((/** @type {any} */ one) => h("div", null, `${one.serial || one.wwn} by ${one.method}`)),
+          disks.map((/** @type {any} */ disk) => h("div", null, `${disk.serial || disk.wwn} by ${disk.method}`)),
         Customer: ({ tenant }) => customerLink(tenant ?? ""),
         "Requested by": ({ asked_by }) => asked_by,
         Signature: ({ verified }) => verified ? badge("good", "Verified") : badge("bad", "Invalid"),
@@ -197,7 +201,7 @@ function confirmDialog({ name, state, tenant }) {
         ...isRented() ? ["--owner", values.tenant.trim()] : isOwn() ? ["--no-owner"] : [],
       ]),
     submit: (key) =>
-      ask("/v1/machine-confirmations", {
+      callApi("/v1/machine-confirmations", {
         method: "POST",
         body: { machines: [name], own: isOwn(), tenant: isRented() ? values.tenant.trim() : null },
         key,
@@ -211,7 +215,7 @@ const cancelDialog = (name) =>
     button: "Cancel the work",
     content: () => h("p", null, "No disk is written, and its old system boots again."),
     command: () => shellLine(["better-compute", "machines", "cancel", name]),
-    submit: () => ask(`/v1/machines/${name}/cancel`, { method: "POST" }),
+    submit: () => callApi(`/v1/machines/${name}/cancel`, { method: "POST" }),
   });
 
 /** @param {string} name */
@@ -226,7 +230,7 @@ const removeDialog = (name) =>
       ),
     command: () => shellLine(["better-compute", "machines", "remove", name]),
     async submit() {
-      await ask(`/v1/machines/${name}`, { method: "DELETE" });
-      go("/console/machines");
+      await callApi(`/v1/machines/${name}`, { method: "DELETE" });
+      navigate("/console/machines");
     },
   });

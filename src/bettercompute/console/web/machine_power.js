@@ -1,10 +1,10 @@
 // @ts-check
 /** A machine's power, as its BMC told it last, and the dialog that switches it. */
-import { ask, read } from "./api.js";
+import { callApi, read } from "./api.js";
 import { checkbox, choice, closeButton, field, formDialog, openDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { go } from "./frame.js";
-import { mark, missing, quiet, time, withCode } from "./lists.js";
+import { navigate } from "./frame.js";
+import { loadingOrError, quiet, stateDot, time, withCode } from "./lists.js";
 import { shellLine } from "./run_request.js";
 import { nodeState } from "./runs.js";
 import { capitalized } from "./words.js";
@@ -47,7 +47,7 @@ export function powerDialog({ name }) {
       ]),
     async submit(key) {
       const body = { action: values.action, interrupt: values.interrupt };
-      const sent = await ask(`/v1/machines/${name}/power`, { method: "POST", body, key });
+      const sent = await callApi(`/v1/machines/${name}/power`, { method: "POST", body, key });
       openDialog(`Power of ${name}`, () => [outcome(sent), h("div", { class: "buttons" }, closeButton())]);
     },
   });
@@ -76,14 +76,14 @@ const bmcDialog = (name, verb, { title, button, text }) =>
     content: () => h("p", null, text),
     command: () => shellLine(["better-compute", "machines", verb, name]),
     async submit(key) {
-      const { batch_id } = await ask(`/v1/machines/${name}/${verb}`, { method: "POST", key });
-      go(`/console/runs/${batch_id}`);
+      const { batch_id } = await callApi(`/v1/machines/${name}/${verb}`, { method: "POST", key });
+      navigate(`/console/runs/${batch_id}`);
     },
   });
 
 /** @param {ReturnType<typeof read>} reading @param {{interrupt: boolean}} values */
 function occupancyView(reading, values) {
-  if (!reading.value) return missing(reading);
+  if (!reading.value) return loadingOrError(reading);
   const { message, instances, bookings, unconfirmed } = reading.value;
   return [
     message ? h("p", null, h("b", null, `In use: ${message}.`)) : quiet("Nothing is known to depend on it."),
@@ -94,11 +94,11 @@ function occupancyView(reading, values) {
 /** @param {{command_id: string, approvals_required: number}} sent */
 function outcome({ command_id, approvals_required }) {
   const reading = read(`/v1/commands/${command_id}`, EVERY_MS), command = reading.value;
-  if (!command) return missing(reading);
+  if (!command) return loadingOrError(reading);
   const state = nodeState(command.state);
   const contact = command.result?.contact;
   if (state === "succeeded") return h("p", null, `The machine is ${contact?.power_detail || contact?.power}.`);
   if (state === "waiting" && approvals_required) return quiet("Waiting for approval.");
   if (state === "waiting" || state === "running") return quiet("Waiting for the BMC…");
-  return h("p", null, mark("failed"), withCode([command.reason, command.message].filter(Boolean).join(": ")));
+  return h("p", null, stateDot("failed"), withCode([command.reason, command.message].filter(Boolean).join(": ")));
 }

@@ -1,11 +1,11 @@
 // @ts-check
-/** The machines as this page holds them, and the words for how one stands. */
-import { ask } from "./api.js";
+/** The page's copy of all machines, and the words for a machine's status. */
+import { callApi } from "./api.js";
 import { failedBadge } from "./checks.js";
 import { h } from "./dom.js";
 import { fleet } from "./fleet.js";
 import { Feed } from "./instances.js";
-import { query, stateBadge } from "./lists.js";
+import { stateBadge, withQuery } from "./lists.js";
 import { badge } from "./parts.js";
 
 /** @typedef {{rollout_id: string, type: string, state: string, step: string, step_started_at: string | null, boots: number, reason: string, message: string, disks: string[], differences: string[], wipes: boolean}} Workflow */
@@ -18,30 +18,31 @@ export const ACTIONS = {
   deploy: { doing: "Deploying", done: "deployed" },
   wipe: { doing: "Wiping", done: "wiped" },
 };
-export const ADMIN = { needs: "admin", whole: true }, OPERATOR = { needs: "operator", whole: true };
+export const ADMIN = { needs: "admin", unscoped: true }, OPERATOR = { needs: "operator", unscoped: true };
 export const compareNames = new Intl.Collator("en", { numeric: true }).compare;
 
 const PAUSE_PER_READ = 4;
 
-/** The API tells no changes, so they are read whole, and less often the longer that takes. @type {Feed<Machine>} */
+/** The API has no list of changes for machines, so they are read whole, and less often the longer that takes.
+ * @type {Feed<Machine>} */
 export const machines = new Feed(async () => {
   /** @type {[string, Machine][]} */ const changed = [];
   let after = "";
   do {
-    const page = await ask(query("/v1/machines", { limit: "500", after }));
-    for (const one of page.items) changed.push([one.name, { ...one, id: one.name }]);
+    const page = await callApi(withQuery("/v1/machines", { limit: "500", after }));
+    for (const machine of page.items) changed.push([machine.name, { ...machine, id: machine.name }]);
     after = page.next;
   } while (after);
   return { tag: "", whole: true, gone: [], changed };
 }, PAUSE_PER_READ);
 
-let counted = { version: -1, hasAgent: false };
+let agentCache = { version: -1, hasAgent: false };
 
 export function hasSiteAgent() {
-  if (counted.version !== fleet.version) {
-    counted = { version: fleet.version, hasAgent: [...fleet.nodes.values()].some(({ role }) => role === "site") };
+  if (agentCache.version !== fleet.version) {
+    agentCache = { version: fleet.version, hasAgent: [...fleet.nodes.values()].some(({ role }) => role === "site") };
   }
-  return counted.hasAgent;
+  return agentCache.hasAgent;
 }
 
 /** @param {Machine} machine */
@@ -67,7 +68,7 @@ export const machineLink = (name) => h("a", { class: "link", href: `/console/mac
 /** What a machine does, or how its last workflow has ended, in a few words.
  * @param {Pick<Workflow, "type" | "state" | "step" | "boots" | "reason"> & {step_started_at?: string | null}} workflow
  * @param {string} boot_step */
-export function standing({ type, state, step, step_started_at, boots, reason }, boot_step) {
+export function workflowText({ type, state, step, step_started_at, boots, reason }, boot_step) {
   const fetched = step === "boot" && boot_step;
   if (state === "succeeded") return ACTIONS[type].done;
   if (state === "waiting") return "queued";

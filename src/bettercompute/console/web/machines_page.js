@@ -3,8 +3,17 @@
 import { read } from "./api.js";
 import { customerLink } from "./customer_names.js";
 import { h } from "./dom.js";
-import { asked, mainOffer, offer } from "./frame.js";
-import { findBox, findProblem, mark, missing, nodeLinks, opened, table as plainTable, time } from "./lists.js";
+import { buttonIfAllowed, mainButtonIfAllowed, urlParam } from "./frame.js";
+import {
+  expandable,
+  loadingOrError,
+  nodeLinks,
+  searchBox,
+  searchError,
+  stateDot,
+  table as plainTable,
+  time,
+} from "./lists.js";
 import { LongTable } from "./long_table.js";
 import { workflowButtons } from "./machine_acts.js";
 import { addDialog, importDialog } from "./machine_adding.js";
@@ -18,27 +27,27 @@ import {
   machineBadges,
   machineLink,
   machines,
-  standing,
+  workflowText,
 } from "./machines.js";
 import { connectionBadge } from "./node_status.js";
 import { emptyState, notice, pageHead, panel } from "./parts.js";
-import { rackFill } from "./rack_fill.js";
-import { isLabel, meets, misread, parse } from "./selector.js";
+import { rackProgress } from "./rack_fill.js";
+import { isLabel, matchesSearch, parse, unsupportedKeyError } from "./selector.js";
 import { capitalized, counted, number } from "./words.js";
 
 /** @typedef {import("./machines.js").Machine} Machine */
 
-/** What the box asks of the machine itself, unless some machine has such a label. */
-const OWN_KEYS = /** @type {const} */ (["name", "customer", "tenant", "image"]);
+/** The search keys that match a machine's own fields, unless some machine has a label of that name. */
+const MACHINE_KEYS = /** @type {const} */ (["name", "customer", "tenant", "image"]);
 
 export function machinesPage() {
-  if (!machines.watch().isRead) return [pageHead("Machines"), missing(machines)];
-  const text = asked("find"), problem = problemOf(text);
-  const found = problem ? [] : find(text), rollout_ids = currentRollouts(found);
+  if (!machines.watch().isRead) return [pageHead("Machines"), loadingOrError(machines)];
+  const text = urlParam("find"), problem = problemOf(text);
+  const found = problem ? [] : search(text), rollout_ids = currentRollouts(found);
   const rows = found.flatMap(({ name, boot_step, workflow }) =>
     workflow && rollout_ids.includes(workflow.rollout_id) ? { ...workflow, name, boot_step } : []
   );
-  const add = mainOffer("Import…", ADMIN, importDialog);
+  const add = mainButtonIfAllowed("Import…", ADMIN, importDialog);
   if (!machines.items.size) {
     const how = "Import a list of your physical servers, with their names, MAC addresses and BMCs.";
     return [
@@ -47,19 +56,19 @@ export function machinesPage() {
       panel("", {}, emptyState("dedicated", "No machines yet", how, add)),
     ];
   }
-  const failed = found.filter((one) => one.check_failed).map(({ name }) => name).sort(compareNames);
+  const failed = found.filter((machine) => machine.check_failed).map(({ name }) => name).sort(compareNames);
   return [
     pageHead("Machines", {
       lead: h("span", null, headline(found, rollout_ids[0])),
-      actions: [findBox("Name, MAC address, serial, or rack=7"), workflowButtons(found), add],
+      actions: [searchBox("Name, MAC address, serial, or rack=7"), workflowButtons(found), add],
     }),
-    findProblem(problem),
+    searchError(problem),
     failed.length > 0 &&
     notice(
       "bad",
       h("p", null, "Not rented out because of a failed hardware check: ", nodeLinks(failed, machineLink, 6)),
     ),
-    rackFill(rows),
+    rackProgress(rows),
     unknownMachines(),
     found.length > 0 && machineTable(found, text),
   ];
@@ -67,7 +76,7 @@ export function machinesPage() {
 
 /** @param {string} text */
 const problemOf = (text) =>
-  misread(parse(text).requirements, {
+  unsupportedKeyError(parse(text).requirements, {
     columns: [
       ...Object.keys(COLUMNS),
       "status",
@@ -79,24 +88,26 @@ const problemOf = (text) =>
       "owner",
       "unconfirmed",
     ],
-    understood: ["site", "state", ...OWN_KEYS],
+    understood: ["site", "state", ...MACHINE_KEYS],
     labelled: machines.items,
   });
 
-/** @param {string} text */
-function find(text) {
+/** `matchesSearch` takes nodes, so each machine is dressed as one, with its own fields as labels.
+ * @param {string} text */
+function search(text) {
   const { requirements, words, names } = parse(text, (name) => machines.items.has(name));
-  const own = OWN_KEYS.filter((key) => requirements.some((one) => one.key === key) && !isLabel(key, machines.items));
-  return [...machines.items.values()].filter((one) => {
-    const values = own.map((key) => [key, one[key === "customer" ? "tenant" : key]]).filter(([, value]) => value);
-    const labels = { ...one.labels, ...Object.fromEntries(values) };
-    const asNode = { ...one, labels, since_ms: 0, role: "", address: one.mac, flags: 0 };
-    return meets(asNode, { requirements, words: [], names }) &&
+  const own = MACHINE_KEYS.filter((key) =>
+    requirements.some((requirement) => requirement.key === key) && !isLabel(key, machines.items)
+  );
+  return [...machines.items.values()].filter((machine) => {
+    const values = own.map((key) => [key, machine[key === "customer" ? "tenant" : key]]).filter(([, value]) => value);
+    const labels = { ...machine.labels, ...Object.fromEntries(values) };
+    const asNode = { ...machine, labels, since_ms: 0, role: "", address: machine.mac, flags: 0 };
+    return matchesSearch(asNode, { requirements, words: [], names }) &&
       words.every((word) =>
-        meets(asNode, { requirements: [], words: [word] }) || (one.unconfirmed && word === "unconfirmed") ||
-        [one.mac, one.serial.toLowerCase(), one.state, one.image, one.tenant?.toLowerCase() ?? ""].some((fact) =>
-          fact.includes(word)
-        )
+        matchesSearch(asNode, { requirements: [], words: [word] }) || (machine.unconfirmed && word === "unconfirmed") ||
+        [machine.mac, machine.serial.toLowerCase(), machine.state, machine.image, machine.tenant?.toLowerCase() ?? ""]
+          .some((fact) => fact.includes(word))
       );
   });
 }
@@ -126,7 +137,7 @@ function headline(found, rollout_id) {
     return [share(deployed, counted(found.length, "machine"), "deployed"), failures];
   }
   const { doing, done } = ACTIONS[workflow.type], rollout = read(`/v1/rollouts/${rollout_id}`).value;
-  const succeeded = members.filter((one) => one.workflow?.state === "succeeded").length;
+  const succeeded = members.filter((machine) => machine.workflow?.state === "succeeded").length;
   return [
     h(
       "a",
@@ -147,18 +158,22 @@ function unknownMachines() {
   return items.length > 0 && panel(
     "",
     {},
-    opened(
+    expandable(
       "unknown machines",
       `${next ? "More than " : ""}${counted(items.length, "unknown machine")} asked to boot`,
       () =>
-        plainTable(items.map((/** @type {any} */ one) => ({ ...one, key: `${one.agent} ${one.mac}` })), "key", {
-          "MAC address": ({ mac }) => h("code", null, mac),
-          UUID: ({ uuid }) => h("code", null, uuid),
-          Firmware: ({ firmware }) => firmware.toUpperCase(),
-          Site: ({ site }) => site,
-          "Last seen": ({ last_seen_at }) => time(last_seen_at),
-          "": (one) => offer("Add…", ADMIN, () => addDialog(one)),
-        }),
+        plainTable(
+          items.map((/** @type {any} */ machine) => ({ ...machine, key: `${machine.agent} ${machine.mac}` })),
+          "key",
+          {
+            "MAC address": ({ mac }) => h("code", null, mac),
+            UUID: ({ uuid }) => h("code", null, uuid),
+            Firmware: ({ firmware }) => firmware.toUpperCase(),
+            Site: ({ site }) => site,
+            "Last seen": ({ last_seen_at }) => time(last_seen_at),
+            "": (machine) => buttonIfAllowed("Add…", ADMIN, () => addDialog(machine)),
+          },
+        ),
     ),
   );
 }
@@ -167,9 +182,12 @@ function unknownMachines() {
 const COLUMNS = {
   name: ({ name }) => h("a", { href: `/console/machines/${name}` }, name),
   state: machineBadges,
-  step: (one) =>
-    one.workflow && (isBusy(one) || one.workflow.state === "failed") &&
-    [mark(one.workflow.state), `${capitalized(one.workflow.type)}: ${standing(one.workflow, one.boot_step)}`],
+  step: (machine) =>
+    machine.workflow && (isBusy(machine) || machine.workflow.state === "failed") &&
+    [
+      stateDot(machine.workflow.state),
+      `${capitalized(machine.workflow.type)}: ${workflowText(machine.workflow, machine.boot_step)}`,
+    ],
   node: ({ name, node_state, in_ramdisk }) =>
     in_ramdisk ? "Ramdisk" : node_state && h("a", { href: `/console/nodes/${name}` }, connectionBadge(node_state)),
   tenant: ({ tenant }) => customerLink(tenant ?? ""),
@@ -178,14 +196,15 @@ const COLUMNS = {
   "MAC address": ({ mac }) => h("code", null, mac),
   site: ({ site }) => site,
 };
-const LOUD = ["name", "state", "step"];
+const EMPHASIZED_COLUMNS = ["name", "state", "step"];
 
 const table = new LongTable({
   label: "machines",
   items: machines.items,
-  usual: (a, b) => Number(hasFailed(b)) - Number(hasFailed(a)) || compareNames(a.name, b.name),
-  sortText: (one, column) =>
-    ({ node: one.node_state ?? "", "MAC address": one.mac })[column] ?? /** @type {any} */ (one)[column] ?? "",
+  defaultOrder: (a, b) => Number(hasFailed(b)) - Number(hasFailed(a)) || compareNames(a.name, b.name),
+  sortText: (machine, column) =>
+    ({ node: machine.node_state ?? "", "MAC address": machine.mac })[column] ?? /** @type {any} */ (machine)[column] ??
+      "",
 });
 
 /** @param {Machine[]} found @param {string} text what they were found by */
@@ -195,7 +214,9 @@ function machineTable(found, text) {
     Object.keys(COLUMNS).map((name) =>
       table.head(name, name === "state" ? "Status" : name === "tenant" ? "Customer" : capitalized(name))
     ),
-    (one) =>
-      Object.entries(COLUMNS).map(([name, cell]) => h("td", { class: !LOUD.includes(name) && "quiet" }, cell(one))),
+    (machine) =>
+      Object.entries(COLUMNS).map(([name, cell]) =>
+        h("td", { class: !EMPHASIZED_COLUMNS.includes(name) && "quiet" }, cell(machine))
+      ),
   );
 }

@@ -1,6 +1,6 @@
 // @ts-check
 /** The frame around the views: where we are, whether the connection is good, and who is signed in. */
-import { goOn, keepPlace, runApp, signedIn } from "./app.js";
+import { continueSignedIn, rememberScroll, runApp, signedIn } from "./app.js";
 import { approvalsPage } from "./approvals_page.js";
 import { backupsPage } from "./backups_page.js";
 import { calendarKeys } from "./calendar.js";
@@ -10,7 +10,7 @@ import { dialogView, openDialog } from "./dialog.js";
 import { h, render } from "./dom.js";
 import { fleet } from "./fleet.js";
 import { fleetPage } from "./fleet_page.js";
-import { draw, frame, refusal } from "./frame.js";
+import { draw, frame, whyForbidden } from "./frame.js";
 import { takeFreshness } from "./freshness.js";
 import { gpusPage } from "./gpus_page.js";
 import { healthPage } from "./health_page.js";
@@ -36,48 +36,45 @@ import { settingsPage } from "./settings_page.js";
 import { sidebar, sidebarItem } from "./sidebar.js";
 import { signInView, signOut } from "./sign_in.js";
 import { storagePage } from "./storage_page.js";
-import { clock, labelled, timeZone } from "./words.js";
+import { clock, labelsText, timeZone } from "./words.js";
 import { zone } from "./zone.js";
 
-/** `whole`: closed to a token with a label scope. `group` and `icon`: its place in the sidebar.
+/** A view is also the `Right` to see it. `unscoped`: closed to a token with a label scope.
+ * `group` and `icon`: its place in the sidebar.
  * `below`: it is not in the sidebar, but belongs to this view.
- * @typedef {{name: string, page: (id: string) => any, whole?: boolean, group?: string, icon?: import("./icons.js").IconName, below?: string}} View */
+ * @typedef {{name: string, page: (id: string) => any, unscoped?: boolean, group?: string, icon?: import("./icons.js").IconName, below?: string}} View */
 
-/** By the address below /console/. @type {Map<string, View>} */
+/** By the URL below /console/. @type {Map<string, View>} */
 const VIEWS = new Map(Object.entries({
-  "": { name: "Overview", page: overviewPage, whole: true, icon: "overview" },
+  "": { name: "Overview", page: overviewPage, unscoped: true, icon: "overview" },
   instances: { name: "Instances", page: instancesPage, group: "Products", icon: "server" },
   "instances/ID": { name: "", page: instancePage, below: "instances" },
   gpus: { name: "GPUs", page: gpusPage, group: "Products", icon: "gpu" },
-  machines: { name: "Machines", page: machinesPage, whole: true, group: "Products", icon: "dedicated" },
-  "machines/ID": { name: "", page: machinePage, whole: true, below: "machines" },
-  images: { name: "Images", page: imagesPage, whole: true, group: "Products", icon: "disc" },
-  backups: { name: "Backups", page: backupsPage, whole: true, group: "Products", icon: "backup" },
-  customers: { name: "Customers", page: customersPage, whole: true, group: "Customers", icon: "account" },
-  plans: { name: "Plans", page: plansPage, whole: true, group: "Customers", icon: "shop" },
+  machines: { name: "Machines", page: machinesPage, unscoped: true, group: "Products", icon: "dedicated" },
+  "machines/ID": { name: "", page: machinePage, unscoped: true, below: "machines" },
+  images: { name: "Images", page: imagesPage, unscoped: true, group: "Products", icon: "disc" },
+  backups: { name: "Backups", page: backupsPage, unscoped: true, group: "Products", icon: "backup" },
+  customers: { name: "Customers", page: customersPage, unscoped: true, group: "Customers", icon: "account" },
+  plans: { name: "Plans", page: plansPage, unscoped: true, group: "Customers", icon: "shop" },
   nodes: { name: "Fleet", page: fleetPage, group: "Infrastructure", icon: "fleet" },
   "nodes/ID": { name: "", page: nodePage, below: "nodes" },
-  join: { name: "Add a node", page: joinPage, whole: true, below: "nodes" },
-  networks: { name: "Networks", page: networksPage, whole: true, group: "Infrastructure", icon: "network" },
-  storage: { name: "Storage", page: storagePage, whole: true, group: "Infrastructure", icon: "disc" },
+  join: { name: "Add a node", page: joinPage, unscoped: true, below: "nodes" },
+  networks: { name: "Networks", page: networksPage, unscoped: true, group: "Infrastructure", icon: "network" },
+  storage: { name: "Storage", page: storagePage, unscoped: true, group: "Infrastructure", icon: "disc" },
   runs: { name: "Runs", page: runsPage, group: "Operations", icon: "run" },
   "runs/ID": { name: "Run", page: runPage, below: "runs" },
-  approvals: { name: "Approvals", page: approvalsPage, whole: true, group: "Operations", icon: "check" },
+  approvals: { name: "Approvals", page: approvalsPage, unscoped: true, group: "Operations", icon: "check" },
   events: { name: "Events", page: eventsPage, group: "Operations", icon: "list" },
-  health: { name: "Health", page: healthPage, whole: true, group: "Operations", icon: "pulse" },
-  audit: { name: "Audit", page: auditPage, whole: true, group: "Operations", icon: "document" },
-  settings: { name: "Settings", page: settingsPage, whole: true, group: "Operations", icon: "settings" },
+  health: { name: "Health", page: healthPage, unscoped: true, group: "Operations", icon: "pulse" },
+  audit: { name: "Audit", page: auditPage, unscoped: true, group: "Operations", icon: "document" },
+  settings: { name: "Settings", page: settingsPage, unscoped: true, group: "Operations", icon: "settings" },
 }));
 /** @type {View} */
 const UNKNOWN = {
   name: "Not found",
   page: () => [
     pageHead("Page not found"),
-    panel(
-      "",
-      {},
-      emptyState("search", "There is no such page", "Check the address, or choose a page from the menu."),
-    ),
+    panel("", {}, emptyState("search", "There is no such page", "Check the address, or choose a page from the menu.")),
   ],
 };
 
@@ -101,43 +98,50 @@ function paint() {
   const { me } = frame, { resuming, hasEnded } = signedIn;
   if (!me) {
     document.title = "better-compute";
-    const content = resuming === null ? signInView(goOn) : resumingView(resuming);
+    const content = resuming === null ? signInView(continueSignedIn) : resumingView(resuming);
     return render(document.body, banners(), h("main", null, content));
   }
   if (location.pathname === "/console/") leaveFrontPage();
   const [, , here = "", id = ""] = location.pathname.toLowerCase().split("/");
   const view = VIEWS.get(id ? `${here}/ID` : here) ?? UNKNOWN;
   firstRelease ||= fleet.release;
-  const content = refusal(view) ? [pageHead(view.name || id), notice("plain", refusal(view))] : view.page(id);
+  const content = whyForbidden(view) ? [pageHead(view.name || id), notice("plain", whyForbidden(view))] : view.page(id);
   const instance = view.page === instancePage ? readInstance(id) : null;
-  const groups = links(view.below ?? here), warnings = banners(ending(me), pauseBar());
-  const over = hasEnded ? h("div", { class: "over" }, signInView(goOn)) : dialogView();
-  fleet.freshness.show();
-  // After everything that reads.
+  const groups = links(view.below ?? here), warnings = banners(expiryWarning(me), pauseBar());
+  const overlay = hasEnded ? h("div", { class: "over" }, signInView(continueSignedIn)) : dialogView();
+  fleet.freshness.markUsed();
+  // This comes last, because it sums up what the lines above have read.
   const freshness = takeFreshness();
   document.title = `${view.name || instance?.value?.name || id} · better-compute`;
   render(
     document.body,
     sidebar({
       brand: "better-compute",
-      above: h("div", { class: "above" }, searchButton(), connection(freshness)),
+      above: h("div", { class: "above" }, searchButton(), connectionStatus(freshness)),
       groups,
       foot: [
-        h("p", { class: "apart" }, who(me), zoneSwitch()),
+        h("p", { class: "apart" }, tokenName(me), zoneSwitch()),
         sidebarItem({ name: "Sign out", icon: "signOut", onclick: signOut }),
       ],
     }),
     warnings,
     h(
       "main",
-      { key: `${here}/${id}`, class: freshness.isLate && "old", tabindex: -1, inert: hasEnded, onscroll: keepPlace },
+      {
+        key: `${here}/${id}`,
+        class: freshness.isLate && "old",
+        tabindex: -1,
+        inert: hasEnded,
+        onscroll: rememberScroll,
+      },
       content,
     ),
-    over,
+    overlay,
   );
 }
 
-/** Only a token for everything sees it. Bookmarks of earlier releases have the fleet's questions at this address. */
+/** Go to the fleet if the token has a label scope, which cannot see the overview, or if the URL has a query: earlier
+ * releases had the fleet here, and bookmarks keep its searches. */
 function leaveFrontPage() {
   if (frame.me?.labels || location.search) history.replaceState(null, "", `/console/nodes${location.search}`);
 }
@@ -168,7 +172,7 @@ function links(current) {
   /** @type {Record<string, import("./sidebar.js").Item[]>} */ const groups = {};
   for (const [path, view] of VIEWS) {
     const { name, icon, group = "", below } = view, isCurrent = path === current;
-    if (below !== undefined || refusal(view) || !isCurrent && !isInUse(path)) continue;
+    if (below !== undefined || whyForbidden(view) || !isCurrent && !isInUse(path)) continue;
     (groups[group] ??= []).push({ name, icon, isCurrent, href: `/console/${path}` });
   }
   return groups;
@@ -182,7 +186,7 @@ function isInUse(path) {
 }
 
 /** @param {ReturnType<typeof takeFreshness>} freshness */
-function connection({ isLate, isHeard, age_s, problem }) {
+function connectionStatus({ isLate, isHeard, age_s, problem }) {
   const age = isHeard ? `this is ${age_s} s old` : `waiting for ${age_s} s`;
   const trouble = signedIn.hasEnded ? "signed out" : isLate && `no connection: ${age}`;
   return h(
@@ -203,7 +207,7 @@ function zoneSwitch() {
 }
 
 /** @param {import("./api.js").Me} me */
-function ending(me) {
+function expiryWarning(me) {
   const end_ms = me.expires_at ? Date.parse(me.expires_at) : Infinity;
   return end_ms - Date.now() < WARN_MS && !signedIn.hasEnded
     ? h("p", null, `You are signed in until ${clock(end_ms)}.`)
@@ -211,8 +215,8 @@ function ending(me) {
 }
 
 /** @param {import("./api.js").Me} me */
-function who(me) {
-  const scope = me.labels ? `, nodes with ${labelled(me.labels)}` : "";
+function tokenName(me) {
+  const scope = me.labels ? `, nodes with ${labelsText(me.labels)}` : "";
   return h("span", { class: "quiet who", title: `${me.role}${scope}` }, me.name);
 }
 

@@ -1,8 +1,8 @@
 // @ts-check
-/** The map: a row for each site, and in it a block for each rack, all of one size. A node that is well is part of its
- * block. Only nodes that are away, have a condition, or are found, are drawn. */
-import { AWAY, isAiling } from "./fleet.js";
-import { held } from "./selector.js";
+/** The fleet's map: a band for each site, and in it a block for each rack, all of one size. A node has a cell in its
+ * block only if it is offline, has a condition, or matches the search. Lengths are in pixels. */
+import { hasCondition, OFFLINE_STATES } from "./fleet.js";
+import { fieldOrLabel } from "./selector.js";
 import { number } from "./words.js";
 
 /** @typedef {import("./fleet.js").FleetNode} FleetNode */
@@ -10,17 +10,18 @@ import { number } from "./words.js";
 /** @typedef {{name: string, count: number, blocks: Block[], y: number}} Band */
 /** @typedef {{bands: Band[], size: number, height: number}} Layout */
 
-const LEFT = 96, GAP = 6, NAME = 16, BAND_MIN = 34, BAND_GAP = 10;
-const SIZE_MAX = 44, SIZE_MIN = 14, NAMED_FROM = 22, CELL_MAX = 8, CELL_MIN = 2;
+const LEFT = 96, GAP = 6, NAME_HEIGHT = 16, BAND_MIN = 34, BAND_GAP = 10;
+const SIZE_MAX = 44, SIZE_MIN = 14, NAMED_SIZE_MIN = 22, CELL_MAX = 8, CELL_MIN = 2;
 // Thousands of blocks get smaller still and closer, or they would push the table off the screen.
 const DENSE_SIZE_MIN = 4, DENSE_GAP = 2;
-// A site is known by the beginning of its name.
-const BAND_HEAD = 5;
+// A shortened name of a site keeps this many of its first characters.
+const KEPT_CHARACTERS = 5;
 
 /** The group of a node: its value for `key`, or the beginning of its name.
- * @param {FleetNode} node @param {string} key @returns {[string, string]} the name, and the text that finds the group */
-export function group(node, key) {
-  const value = held(node, key);
+ * @param {FleetNode} node @param {string} key
+ * @returns {[string, string]} the name, and the text that finds the group */
+export function groupOf(node, key) {
+  const value = fieldOrLabel(node, key);
   if (value) return [value, `${key}=${value}`];
   const beginning = node.id.replace(/[-.]?\d+$/, "") || node.id;
   return [beginning, beginning];
@@ -30,9 +31,9 @@ export function group(node, key) {
 export function layout(nodes, by, width, height) {
   /** @type {Map<string, Map<string, Block>>} */ const found = new Map();
   for (const node of nodes) {
-    const [[band, finds], [name, finds_too]] = by.map((key) => group(node, key));
+    const [[band, bandSelector], [name, blockSelector]] = by.map((key) => groupOf(node, key));
     const blocks = found.get(band) ?? new Map();
-    const block = blocks.get(name) ?? { name, find: `${finds},${finds_too}`, nodes: [], x: 0, y: 0 };
+    const block = blocks.get(name) ?? { name, find: `${bandSelector},${blockSelector}`, nodes: [], x: 0, y: 0 };
     block.nodes.push(node);
     found.set(band, blocks.set(name, block));
   }
@@ -43,26 +44,26 @@ export function layout(nodes, by, width, height) {
     y: 0,
   }));
   let size = SIZE_MAX;
-  const rows = (/** @type {Band} */ band) => Math.ceil(band.blocks.length / across(size, width));
-  const tall = (/** @type {Band} */ band) => Math.max(rows(band) * step(size), BAND_MIN) + BAND_GAP;
+  const rows = (/** @type {Band} */ band) => Math.ceil(band.blocks.length / blocksPerRow(size, width));
+  const bandHeight = (/** @type {Band} */ band) => Math.max(rows(band) * rowHeight(size), BAND_MIN) + BAND_GAP;
   const canShrink = () => size > SIZE_MIN || size > DENSE_SIZE_MIN && bands.some((band) => rows(band) > 3);
-  while (canShrink() && bands.reduce((sum, band) => sum + tall(band), 0) > height) size -= 2;
+  while (canShrink() && bands.reduce((sum, band) => sum + bandHeight(band), 0) > height) size -= 2;
   let y = 0;
   for (const band of bands) {
     band.y = y;
     band.blocks.forEach((block, index) => {
-      block.x = LEFT + (index % across(size, width)) * (size + gap(size));
-      block.y = y + Math.floor(index / across(size, width)) * step(size);
+      block.x = LEFT + (index % blocksPerRow(size, width)) * (size + gap(size));
+      block.y = y + Math.floor(index / blocksPerRow(size, width)) * rowHeight(size);
     });
-    y += tall(band);
+    y += bandHeight(band);
   }
   return { bands, size, height: y };
 }
 
 const gap = (/** @type {number} */ size) => size < SIZE_MIN ? DENSE_GAP : GAP;
-const across = (/** @type {number} */ size, /** @type {number} */ width) =>
+const blocksPerRow = (/** @type {number} */ size, /** @type {number} */ width) =>
   Math.max(1, Math.floor((width - LEFT + gap(size)) / (size + gap(size))));
-const step = (/** @type {number} */ size) => size + gap(size) + (size >= NAMED_FROM ? NAME : 0);
+const rowHeight = (/** @type {number} */ size) => size + gap(size) + (size >= NAMED_SIZE_MIN ? NAME_HEIGHT : 0);
 
 /** How many nodes stand side by side in a block, and how large each is. @param {Block} block @param {number} size */
 function cells(block, size) {
@@ -70,48 +71,48 @@ function cells(block, size) {
   return { columns, cell: Math.min(size / columns, CELL_MAX) };
 }
 
-/** @param {HTMLCanvasElement} canvas @param {Layout} drawn @param {((node: FleetNode) => boolean) | null} found */
-export function paint(canvas, { bands, size, height }, found) {
+/** @param {HTMLCanvasElement} canvas @param {Layout} drawn @param {((node: FleetNode) => boolean) | null} matches */
+export function paint(canvas, { bands, size, height }, matches) {
   const width = canvas.clientWidth, scale = devicePixelRatio;
   canvas.style.height = `${height}px`;
   [canvas.width, canvas.height] = [width * scale, height * scale];
   const context = /** @type {CanvasRenderingContext2D} */ (canvas.getContext("2d"));
   context.scale(scale, scale);
-  /** @type {Record<string, string>} */ const known = {};
+  /** @type {Record<string, string>} */ const colours = {};
   const colour = (/** @type {string} */ name) => {
-    if (!known[name]) {
+    if (!colours[name]) {
       canvas.style.color = `var(--${name})`;
-      known[name] = getComputedStyle(canvas).color;
+      colours[name] = getComputedStyle(canvas).color;
     }
-    return known[name];
+    return colours[name];
   };
   const write = (
     /** @type {string} */ text,
-    /** @type {string} */ as,
+    /** @type {string} */ colourName,
     /** @type {number} */ x,
     /** @type {number} */ y,
   ) => {
-    context.fillStyle = colour(as);
+    context.fillStyle = colour(colourName);
     context.fillText(text, x, y);
   };
   for (const band of bands) {
     context.textAlign = "left";
     context.font = "600 13px Inter, system-ui, sans-serif";
-    write(fitting(context, band.name, LEFT - GAP, BAND_HEAD), "text", 0, band.y + 13);
+    write(shortenedToFit(context, band.name, LEFT - GAP, KEPT_CHARACTERS), "text", 0, band.y + 13);
     context.font = "13px Inter, system-ui, sans-serif";
     write(number(band.count), "quiet", 0, band.y + 30);
     context.font = "11px Inter, system-ui, sans-serif";
     context.textAlign = "center";
     for (const block of band.blocks) {
-      context.globalAlpha = !found || block.nodes.some(found) ? 1 : 0.4;
+      context.globalAlpha = !matches || block.nodes.some(matches) ? 1 : 0.4;
       context.fillStyle = colour("well");
       context.beginPath();
       context.roundRect(block.x, block.y, size, size, Math.min(3, size / 4));
       context.fill();
-      paintNodes(context, block, size, found, colour);
+      paintNodes(context, block, size, matches, colour);
       context.globalAlpha = 1;
-      if (size >= NAMED_FROM) {
-        write(fitting(context, block.name, size + GAP / 2), "quiet", block.x + size / 2, block.y + size + 12);
+      if (size >= NAMED_SIZE_MIN) {
+        write(shortenedToFit(context, block.name, size + GAP / 2), "quiet", block.x + size / 2, block.y + size + 12);
       }
     }
   }
@@ -119,7 +120,7 @@ export function paint(canvas, { bands, size, height }, found) {
 
 /** As much of a name as fits. Its end stays, as neighbours differ there, and so do the first `head` characters.
  * @param {Pick<CanvasRenderingContext2D, "measureText">} context @param {string} name @param {number} width */
-export function fitting(context, name, width, head = 0) {
+export function shortenedToFit(context, name, width, head = 0) {
   let text = name;
   for (let cut = head + 1; cut < name.length && context.measureText(text).width > width; cut++) {
     text = `${name.slice(0, head)}…${name.slice(cut)}`;
@@ -128,15 +129,15 @@ export function fitting(context, name, width, head = 0) {
 }
 
 /** @param {CanvasRenderingContext2D} context @param {Block} block @param {number} size
- * @param {((node: FleetNode) => boolean) | null} found @param {(name: string) => string} colour */
-function paintNodes(context, block, size, found, colour) {
+ * @param {((node: FleetNode) => boolean) | null} matches @param {(name: string) => string} colour */
+function paintNodes(context, block, size, matches, colour) {
   const { columns, cell } = cells(block, size);
   const side = Math.max(cell - (cell > 4 ? 0.8 : 0), CELL_MIN);
   block.nodes.forEach((node, index) => {
-    const away = AWAY.has(node.state), match = found?.(node) ?? false;
-    if (!away && !match && !isAiling(node)) return;
-    context.globalAlpha = found && !match ? 0.25 : 1;
-    context.fillStyle = colour(away ? node.state : isAiling(node) ? "disconnected" : "match");
+    const isOffline = OFFLINE_STATES.has(node.state), match = matches?.(node) ?? false;
+    if (!isOffline && !match && !hasCondition(node)) return;
+    context.globalAlpha = matches && !match ? 0.25 : 1;
+    context.fillStyle = colour(isOffline ? node.state : hasCondition(node) ? "disconnected" : "match");
     context.fillRect(
       block.x + Math.min((index % columns) * cell, size - side),
       block.y + Math.min(Math.floor(index / columns) * cell, size - side),
@@ -147,9 +148,9 @@ function paintNodes(context, block, size, found, colour) {
 }
 
 /** What is at this point. @param {Layout} drawn @param {number} x @param {number} y */
-export function at({ bands, size }, x, y) {
-  const block = bands.flatMap((band) => band.blocks).find((one) =>
-    x >= one.x && x < one.x + size && y >= one.y && y < one.y + size
+export function hitTest({ bands, size }, x, y) {
+  const block = bands.flatMap((band) => band.blocks).find((candidate) =>
+    x >= candidate.x && x < candidate.x + size && y >= candidate.y && y < candidate.y + size
   );
   if (!block) return null;
   const { columns, cell } = cells(block, size);

@@ -6,7 +6,7 @@ import { counted, exactRate, gigabytes, LOCALE, number, size } from "./words.js"
 const formats = new Map();
 
 /** @param {string} amount @param {string} currency @param {Intl.NumberFormatOptions} digits */
-function written(amount, currency, digits) {
+function formatted(amount, currency, digits) {
   const key = currency + JSON.stringify(digits), style = currency ? { style: "currency", currency } : {};
   const format = formats.get(key) ?? new Intl.NumberFormat(LOCALE, /** @type {{}} */ ({ ...style, ...digits }));
   formats.set(key, format);
@@ -19,26 +19,29 @@ function written(amount, currency, digits) {
 export function money(amount, currency) {
   if (/^0\.00\d*[1-9]/.test(amount)) return `<\u00a0${money("0.01", currency)}`;
   const cents = { minimumFractionDigits: 2, maximumFractionDigits: 2 };
-  return written(amount, currency, { ...cents, signDisplay: "negative" });
+  return formatted(amount, currency, { ...cents, signDisplay: "negative" });
 }
 
 /** The price of a unit, which has all its digits, so that a bill can be checked: "€0.0075".
  * @param {string} amount @param {string} currency */
 export const unitPrice = (amount, currency) =>
-  written(amount, currency, { minimumFractionDigits: 2, maximumFractionDigits: 6 });
+  formatted(amount, currency, { minimumFractionDigits: 2, maximumFractionDigits: 6 });
 
 /** A calculated price of an hour: `0.010016` as "€0.01", and `0.000548` as "€0.00055".
  * @param {string} amount @param {string} currency */
 export const hourlyPrice = (amount, currency) =>
-  written(amount, currency, { minimumFractionDigits: 2, maximumFractionDigits: /^0\.000/.test(amount) ? 5 : 4 });
+  formatted(amount, currency, { minimumFractionDigits: 2, maximumFractionDigits: /^0\.000/.test(amount) ? 5 : 4 });
 
 /** What a line of a bill counts: "12.50 hours". @param {string} quantity @param {string} unit */
 export const quantityOf = (quantity, unit) => `${money(quantity, "")} ${unit}`;
 
 /** The exact sum of amounts, written as the API writes one. @param {string[]} amounts */
 export function sum(amounts) {
-  const millionths = amounts.map((one) => one.split(".")).map(([whole, decimals]) => whole + decimals.padEnd(6, "0"));
-  const total = millionths.reduce((so_far, one) => so_far + BigInt(one), 0n);
+  // The API always writes a decimal point, and at most six decimals.
+  const millionths = amounts.map((amount) => amount.split(".")).map(([whole, decimals]) =>
+    whole + decimals.padEnd(6, "0")
+  );
+  const total = millionths.reduce((so_far, amount) => so_far + BigInt(amount), 0n);
   const digits = String(total < 0n ? -total : total).padStart(7, "0");
   return `${total < 0n ? "-" : ""}${digits.slice(0, -6)}.${digits.slice(-6).replace(/0{1,4}$/, "")}`;
 }

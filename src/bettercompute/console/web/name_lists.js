@@ -5,14 +5,14 @@ const RANGES = /^([^[\]]*)\[(\d+(?:-\d+)?(?:,\d+(?:-\d+)?)*)\](.*)$/;
 const NAMES_MAX = 200_000, WRITTEN_MAX = 50;
 
 /** Lists that a word stands for, until the page is loaded again. @type {Map<string, string[]>} */
-const kept = new Map();
+const storedLists = new Map();
 
-/** A text for the box that finds exactly these names. Many would not fit into an address, and a single one would be
- * searched for. @param {string[]} names */
+/** A search text that finds exactly these names. Many would not fit into a URL, and a single one would also match
+ * longer names, so those become a word such as `selection:1`. @param {string[]} names */
 export function listText(names) {
   if (names.length > 1 && names.length <= WRITTEN_MAX) return names.join();
-  const word = `selection:${kept.size + 1}`;
-  kept.set(word, names);
+  const word = `selection:${storedLists.size + 1}`;
+  storedLists.set(word, names);
   return word;
 }
 
@@ -20,7 +20,7 @@ export function listText(names) {
  * @param {string} word @returns {string[]} */
 function expanded(word) {
   const [, before, ranges, after] = RANGES.exec(word) ?? [];
-  if (!ranges) return kept.get(word) ?? [word];
+  if (!ranges) return storedLists.get(word) ?? [word];
   const ends = expanded(after), names = [];
   for (const [first, last = first] of ranges.split(",").map((range) => range.split("-"))) {
     const count = Number(last) - Number(first) + 1;
@@ -39,7 +39,7 @@ function expanded(word) {
 export function listedNames(words, isKnown) {
   const stem = (/** @type {string} */ word) => word.replaceAll(/\d+/g, "0");
   const known = words.find(isKnown);
-  const isList = words.some((word) => RANGES.test(word) || kept.has(word)) ||
+  const isList = words.some((word) => RANGES.test(word) || storedLists.has(word)) ||
     known !== undefined && words.some((word) => word !== known && (isKnown(word) || stem(word) === stem(known)));
   return isList ? new Set(words.flatMap(expanded)) : null;
 }

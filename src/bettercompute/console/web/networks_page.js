@@ -1,31 +1,31 @@
 // @ts-check
 /** The pools from which instances get their addresses, and the way to each customer's networks. */
-import { blockButton, blockedAddresses } from "./address_acts.js";
-import { ask, read } from "./api.js";
+import { nullRouteButton, nullRoutesPanel } from "./address_acts.js";
+import { callApi, read } from "./api.js";
 import { customerName } from "./customer_names.js";
-import { checkbox, field, fields, formDialog } from "./dialog.js";
+import { checkbox, field, fieldRow, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { asked, mainOffer, offer } from "./frame.js";
-import { entries } from "./inputs.js";
-import { pages, quiet, table } from "./lists.js";
+import { buttonIfAllowed, mainButtonIfAllowed, urlParam } from "./frame.js";
+import { splitList } from "./inputs.js";
+import { pagedList, quiet, table } from "./lists.js";
 import { macAddresses } from "./mac_addresses.js";
 import { ownerNetworks } from "./owner_networks.js";
 import { badge, pageHead, panel } from "./parts.js";
 import { shellLine } from "./run_request.js";
 import { listed, number } from "./words.js";
 
-const ADMIN = { needs: "admin", whole: true };
+const ADMIN = { needs: "admin", unscoped: true };
 const RANGES = { placeholder: "e.g. 203.0.113.10-203.0.113.50, 2001:db8:1::/48" };
 const SERVERS = { placeholder: "Those of the host" };
 
 /** @param {string} option @param {string[]} values */
-const each = (option, values) => values.flatMap((value) => [option, value]);
+const repeated = (option, values) => values.flatMap((value) => [option, value]);
 
 export function networksPage() {
   if (!new URLSearchParams(location.search).has("owner")) {
-    return [poolsView(), blockedAddresses(), ownersView(), macAddresses()];
+    return [poolsView(), nullRoutesPanel(), ownersView(), macAddresses()];
   }
-  const owner = asked("owner");
+  const owner = urlParam("owner");
   const back = { name: "Networks", href: "/console/networks" };
   return [pageHead(owner ? `Networks of ${customerName(owner)}` : "Your own networks", { back }), ownerNetworks(owner)];
 }
@@ -37,7 +37,7 @@ function ownersView() {
   ) => /** @type {Record<string, string>[]} */ (read(`/v1/${noun}?limit=500`).value?.items ?? []));
   const owners = [...new Set(["", ...[...networks, ...addresses].map(({ owner }) => owner)])].sort();
   /** @param {Record<string, string>[]} all @param {string} whose */
-  const of = (all, whose) => all.filter(({ owner }) => owner === whose);
+  const ownedBy = (all, whose) => all.filter(({ owner }) => owner === whose);
   return panel(
     "Private networks and floating IPs",
     { lead: "Open a customer to manage them, with its routers and reverse DNS." },
@@ -49,18 +49,20 @@ function ownersView() {
           owner ? customerName(owner) : "Your own",
         ),
       "Private networks": ({ owner }) =>
-        h("span", { class: "anywhere" }, listed(of(networks, owner).map(({ title, name }) => title || name))),
-      "Floating IPs": ({ owner }) => listed(of(addresses, owner).map(({ address }) => address)),
+        h("span", { class: "anywhere" }, listed(ownedBy(networks, owner).map(({ title, name }) => title || name))),
+      "Floating IPs": ({ owner }) => listed(ownedBy(addresses, owner).map(({ address }) => address)),
     }),
   );
 }
 
 const poolsView = () => [
-  pageHead("Networks", { actions: [blockButton(), mainOffer("Add a network…", ADMIN, addNetworkDialog)] }),
+  pageHead("Networks", {
+    actions: [nullRouteButton(), mainButtonIfAllowed("Add a network…", ADMIN, addNetworkDialog)],
+  }),
   panel(
     "IP address pools",
     { lead: "Each VM gets its IP addresses from one of these networks." },
-    pages("/v1/networks?limit=100", "No networks yet.", poolTable),
+    pagedList("/v1/networks?limit=100", "No networks yet.", poolTable),
   ),
 ];
 
@@ -77,12 +79,12 @@ const poolTable = (networks) =>
     ],
     Hosts: ({ selector }) => selector || "All",
     "Name servers": ({ nameservers }) => nameservers.join(", ") || SERVERS.placeholder,
-    "": (one) =>
+    "": (network) =>
       h(
         "div",
         { class: "acts" },
-        offer("Change…", ADMIN, () => changeDialog(one)),
-        !one.addresses_used && offer("Remove…", ADMIN, () => removeDialog(one.name)),
+        buttonIfAllowed("Change…", ADMIN, () => changeDialog(network)),
+        !network.addresses_used && buttonIfAllowed("Remove…", ADMIN, () => removeDialog(network.name)),
       ),
   });
 
@@ -92,7 +94,7 @@ export function addNetworkDialog() {
     name: values.name.trim(),
     ranges: rangesOf(values.ranges),
     selector: values.selector.trim(),
-    nameservers: entries(values.nameservers),
+    nameservers: splitList(values.nameservers),
     nat: values.nat,
     ...values.nat && values.public_ipv6 && { public_ipv6: true },
   });
@@ -102,7 +104,7 @@ export function addNetworkDialog() {
       field("Name", values, "name", { placeholder: "e.g. public" }),
       field("IP ranges", values, "ranges", RANGES),
       quiet("Every address of a range is given out. On the hosts' own LAN, write the free ones as FIRST-LAST."),
-      fields(
+      fieldRow(
         field("Only on hosts with the labels", values, "selector", { placeholder: "e.g. site=fra" }),
         field("Name servers", values, "nameservers", SERVERS),
       ),
@@ -113,18 +115,18 @@ export function addNetworkDialog() {
     command() {
       const { name, ranges, selector, nameservers, nat, public_ipv6 } = body();
       return shellLine([
-        ...["better-compute", "networks", "add", name || "NAME", ...each("--range", ranges)],
-        ...[...each("--selector", selector ? [selector] : []), ...each("--nameserver", nameservers)],
+        ...["better-compute", "networks", "add", name || "NAME", ...repeated("--range", ranges)],
+        ...[...repeated("--selector", selector ? [selector] : []), ...repeated("--nameserver", nameservers)],
         ...nat ? ["--nat"] : [],
         ...public_ipv6 ? ["--public-ipv6"] : [],
       ]);
     },
-    submit: (key) => ask("/v1/networks", { method: "POST", body: body(), key }),
+    submit: (key) => callApi("/v1/networks", { method: "POST", body: body(), key }),
   });
 }
 
 /** @param {string} text */
-const rangesOf = (text) => entries(text.replaceAll(/\s*[-–]\s*/g, "-"));
+const rangesOf = (text) => splitList(text.replaceAll(/\s*[-–]\s*/g, "-"));
 
 /** @param {{name: string} & Record<"ranges" | "nameservers" | "old_gateways" | "reserved", string[]>} network */
 function changeDialog({ name, ranges, nameservers, old_gateways, reserved }) {
@@ -146,8 +148,8 @@ function changeDialog({ name, ranges, nameservers, old_gateways, reserved }) {
       field("Old gateways of imported VMs", values, "old_gateways", { placeholder: "e.g. 203.0.113.1/24" }),
     ],
     async submit(key) {
-      const wanted = rangesOf(values.ranges), servers = entries(values.nameservers);
-      const kept = rangesOf(values.reserved), gateways = entries(values.old_gateways);
+      const wanted = rangesOf(values.ranges), servers = splitList(values.nameservers);
+      const kept = rangesOf(values.reserved), gateways = splitList(values.old_gateways);
       const body = {
         add_ranges: wanted.filter((range) => !ranges.includes(range)),
         remove_ranges: ranges.filter((range) => !wanted.includes(range)),
@@ -156,8 +158,10 @@ function changeDialog({ name, ranges, nameservers, old_gateways, reserved }) {
         unreserve: reserved.filter((range) => !kept.includes(range)),
         old_gateways: gateways.join() === old_gateways.join() ? undefined : gateways,
       };
-      const left = Object.values((await ask(`/v1/networks/${name}`, { method: "PATCH", body, key })).not_updated);
-      if (left.length) throw new Error(`It is saved, but some instances lack the old gateways: ${left[0]}`);
+      const problems = Object.values(
+        (await callApi(`/v1/networks/${name}`, { method: "PATCH", body, key })).not_updated,
+      );
+      if (problems.length) throw new Error(`It is saved, but some instances lack the old gateways: ${problems[0]}`);
     },
   });
 }
@@ -168,5 +172,5 @@ const removeDialog = (name) =>
     button: "Remove",
     content: () => h("p", null, "No instance has an address in it."),
     command: () => shellLine(["better-compute", "networks", "remove", name]),
-    submit: (key) => ask(`/v1/networks/${name}`, { method: "DELETE", key }),
+    submit: (key) => callApi(`/v1/networks/${name}`, { method: "DELETE", key }),
   });

@@ -1,20 +1,21 @@
 // @ts-check
 /** What operators do to nodes besides commands: terminals, labels, locks, revoking and forgetting. */
-import { ask } from "./api.js";
+import { callApi } from "./api.js";
 import { field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { fleet } from "./fleet.js";
-import { go, refusal } from "./frame.js";
-import { duration_ms, entries, labels } from "./inputs.js";
+import { navigate, whyForbidden } from "./frame.js";
+import { parseDuration_ms, parseLabels, splitList } from "./inputs.js";
 import { quiet } from "./lists.js";
-import { CONFIRMED_ABOVE, countField, isCounted } from "./run_dialog.js";
+import { countField, isCountConfirmed, UNCONFIRMED_NODES_MAX } from "./run_dialog.js";
 import { nodeOptions, shellLine } from "./run_request.js";
-import { lasting, listed, named } from "./words.js";
+import { durationText, listed, nameOrNodeCount } from "./words.js";
 
 /** A terminal has a tab of its own, so that it lives on while the operator looks elsewhere.
  * @param {import("./fleet.js").FleetNode} node @param {"Terminal" | "Logs"} name */
 export function terminalLink({ id, state }, name) {
-  const why = refusal({ needs: "operator", login: "user" }) || (state === "connected" ? "" : `${id} is not connected.`);
+  const why = whyForbidden({ needs: "operator", login: "user" }) ||
+    (state === "connected" ? "" : `${id} is not connected.`);
   const href = `/console/terminal?node=${id}${name === "Logs" ? "&logs" : ""}`;
   return why
     ? h("button", { disabled: true, title: why }, name)
@@ -23,8 +24,9 @@ export function terminalLink({ id, state }, name) {
 
 /** @param {string[]} ids */
 export function labelDialog(ids) {
-  const values = { set: "", remove: "" }, changes = () => ({ set: labels(values.set), remove: entries(values.remove) });
-  groupDialog("Label", ids, {
+  const values = { set: "", remove: "" },
+    changes = () => ({ set: parseLabels(values.set), remove: splitList(values.remove) });
+  bulkDialog("Label", ids, {
     button: "Save",
     content: () => [
       field("Set", values, "set", { placeholder: "rack=7, gpu=h100" }),
@@ -42,68 +44,68 @@ export function labelDialog(ids) {
 /** @param {string[]} ids */
 export function lockDialog(ids) {
   const values = { reason: "", lasts: "" };
-  groupDialog("Lock", ids, {
+  bulkDialog("Lock", ids, {
     content: () => [
       h("p", null, "A locked node is disconnected and runs no commands. Its VMs keep running, but cannot be managed."),
       ids.length > 1 && quiet("Longer existing locks are kept."),
       field("Reason", values, "reason", { maxlength: 1000 }),
       field("For how long", values, "lasts", { placeholder: "2h; empty: until it is unlocked" }),
     ],
-    body: () => ({ reason: values.reason, ttl_ms: duration_ms(values.lasts) }),
+    body: () => ({ reason: values.reason, ttl_ms: parseDuration_ms(values.lasts) }),
     words() {
-      const ttl_ms = duration_ms(values.lasts);
-      return [...(values.reason ? ["--why", values.reason] : []), ...(ttl_ms ? ["--ttl", lasting(ttl_ms)] : [])];
+      const ttl_ms = parseDuration_ms(values.lasts);
+      return [...(values.reason ? ["--why", values.reason] : []), ...(ttl_ms ? ["--ttl", durationText(ttl_ms)] : [])];
     },
   });
 }
 
 /** @param {string[]} ids */
 export const unlockDialog = (ids) =>
-  groupDialog("Unlock", ids, { content: () => h("p", null, "An unlocked node reconnects within a minute.") });
+  bulkDialog("Unlock", ids, { content: () => h("p", null, "An unlocked node reconnects within a minute.") });
 
 /** An act on any number of nodes. It is one request, which changes all of them or none.
  * `words`: what the command line needs besides the nodes.
  * @param {string} verb @param {string[]} ids
  * @param {{button?: string, content: () => any, isReady?: () => boolean, body?: () => object, words?: () => string[]}} form */
-function groupDialog(verb, ids, { button = verb, content, isReady = () => true, body = () => ({}), words = () => [] }) {
-  const typed = { count: "" }, needsCount = ids.length > CONFIRMED_ABOVE, name = verb.toLowerCase();
-  formDialog(`${verb} ${named(ids)}`, {
+function bulkDialog(verb, ids, { button = verb, content, isReady = () => true, body = () => ({}), words = () => [] }) {
+  const typed = { count: "" }, needsCount = ids.length > UNCONFIRMED_NODES_MAX, name = verb.toLowerCase();
+  formDialog(`${verb} ${nameOrNodeCount(ids)}`, {
     button,
     content: () => [ids.length > 1 && quiet(listed(ids)), content(), needsCount && countField(ids, typed)],
-    isReady: () => isReady() && (!needsCount || isCounted(ids, typed)),
+    isReady: () => isReady() && (!needsCount || isCountConfirmed(ids, typed)),
     command: () => shellLine(["better-compute", "nodes", name, ...words(), ...nodeOptions(ids)]),
     // As on the command line, only a lock of one node can shorten its lock.
     submit: (key) =>
       name === "lock" && ids.length === 1
-        ? change(`/v1/nodes/${ids[0]}/lock`, { method: "POST", body: body() })
-        : change(`/v1/nodes/${name}`, { method: "POST", body: { ...body(), nodes: ids }, key }),
+        ? changeAndRefresh(`/v1/nodes/${ids[0]}/lock`, { method: "POST", body: body() })
+        : changeAndRefresh(`/v1/nodes/${name}`, { method: "POST", body: { ...body(), nodes: ids }, key }),
   });
 }
 
 /** @param {string} id */
 export const revokeDialog = (id) =>
-  finalDialog(
+  irreversibleDialog(
     "Revoke",
     id,
     "Its certificates are revoked, and its open commands are cancelled. It needs a new join token to return.",
-    (reason) => change(`/v1/nodes/${id}/revoke`, { method: "POST", body: { reason } }),
+    (reason) => changeAndRefresh(`/v1/nodes/${id}/revoke`, { method: "POST", body: { reason } }),
   );
 
 /** @param {string} id */
 export const forgetDialog = (id) =>
-  finalDialog(
+  irreversibleDialog(
     "Forget",
     id,
     "The node is revoked and removed from the fleet, with its labels, inventory and spec.",
     async (reason) => {
-      await change(`/v1/nodes/${id}?${new URLSearchParams({ reason })}`, { method: "DELETE" });
-      go("/console/nodes");
+      await changeAndRefresh(`/v1/nodes/${id}?${new URLSearchParams({ reason })}`, { method: "DELETE" });
+      navigate("/console/nodes");
     },
   );
 
 /** An act that cannot be undone.
  * @param {string} button @param {string} id @param {string} effect @param {(reason: string) => Promise<void>} submit */
-function finalDialog(button, id, effect, submit) {
+function irreversibleDialog(button, id, effect, submit) {
   const values = { reason: "", typed: "" };
   formDialog(`${button} ${id}`, {
     button,
@@ -115,8 +117,8 @@ function finalDialog(button, id, effect, submit) {
   });
 }
 
-/** @param {string} path @param {Parameters<typeof ask>[1]} request */
-async function change(path, request) {
-  await ask(path, request);
+/** @param {string} path @param {Parameters<typeof callApi>[1]} request */
+async function changeAndRefresh(path, request) {
+  await callApi(path, request);
   fleet.read();
 }

@@ -4,10 +4,10 @@ import { read } from "./api.js";
 import { failureLines, findingsTable, outcomeBadge } from "./checks.js";
 import { copyable } from "./copy.js";
 import { h } from "./dom.js";
-import { act, address } from "./frame.js";
+import { guardedButton, urlWith } from "./frame.js";
 import { disableDialog } from "./host_acts.js";
 import { OPERATOR } from "./instance_dialog.js";
-import { query, quiet, stateBadge, time, withCode } from "./lists.js";
+import { quiet, stateBadge, time, withCode, withQuery } from "./lists.js";
 import { notice, panel } from "./parts.js";
 import { runDialog } from "./run_dialog.js";
 import { shellLine } from "./run_request.js";
@@ -19,12 +19,13 @@ const lastFull = (node_id) => read(`/v1/capacity/${node_id}`).value?.last_check;
 
 /** The command with its result, which lists leave out. @param {string} node_id */
 function lastQuick(node_id) {
-  const listed = read(query("/v1/commands", { node_id, kind: QUICK, limit: "1" })).value?.items[0];
+  const listed = read(withQuery("/v1/commands", { node_id, kind: QUICK, limit: "1" })).value?.items[0];
   return listed && read(`/v1/commands/${listed.id}`).value;
 }
 
 /** @param {string} node_id */
-const quickButton = (node_id) => act("Run quick check…", OPERATOR, () => runDialog([node_id], { kind: QUICK }));
+const quickButton = (node_id) =>
+  guardedButton("Run quick check…", OPERATOR, () => runDialog([node_id], { kind: QUICK }));
 
 /** @param {string} node_id @param {import("./instances.js").Host | undefined} host */
 export function checkNotices(node_id, host) {
@@ -43,9 +44,9 @@ export function checkNotices(node_id, host) {
       h(
         "div",
         { class: "actions" },
-        host?.enabled && act("Disable…", OPERATOR, () => disableDialog(node_id)),
+        host?.enabled && guardedButton("Disable…", OPERATOR, () => disableDialog(node_id)),
         again,
-        h("a", { class: "button", href: address({ tab: "checks", after: "" }) }, "Show the results"),
+        h("a", { class: "button", href: urlWith({ tab: "checks", after: "" }) }, "Show the results"),
       ),
     );
   return [

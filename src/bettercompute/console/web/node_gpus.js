@@ -1,12 +1,12 @@
 // @ts-check
 /** The GPUs of one node: what each does now, and how one is taken out of service and returned. */
-import { ask } from "./api.js";
+import { callApi } from "./api.js";
 import { shortModel } from "./bookings.js";
 import { field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { offer } from "./frame.js";
+import { buttonIfAllowed } from "./frame.js";
 import { OPERATOR } from "./instance_dialog.js";
-import { query, quiet, table, withCode } from "./lists.js";
+import { quiet, table, withCode, withQuery } from "./lists.js";
 import { badge } from "./parts.js";
 import { shellLine } from "./run_request.js";
 import { clock } from "./words.js";
@@ -16,24 +16,24 @@ import { clock } from "./words.js";
 /** @param {import("./instances.js").Host} host */
 export const gpusView = ({ node_id, gpus }) =>
   table(gpus, "device_id", {
-    GPU: (one) => h("code", null, one.device_id),
-    Model: (one) => shortModel(one.model),
+    GPU: (gpu) => h("code", null, gpu.device_id),
+    Model: (gpu) => shortModel(gpu.model),
     "Used by": holder,
-    Status: standing,
-    "": (one) =>
-      one.fault
-        ? offer("Return to service…", { needs: "admin" }, () => enableDialog(node_id, one))
-        : offer("Take out of service…", OPERATOR, () => disableDialog(node_id, one)),
+    Status: statusView,
+    "": (gpu) =>
+      gpu.fault
+        ? buttonIfAllowed("Return to service…", { needs: "admin" }, () => enableDialog(node_id, gpu))
+        : buttonIfAllowed("Take out of service…", OPERATOR, () => disableDialog(node_id, gpu)),
   });
 
 /** @param {Gpu} gpu */
 const holder = ({ booking_id, instance_id }) =>
   booking_id
-    ? h("a", { class: "link", href: query("/console/gpus", { booking: booking_id }) }, "A booking")
+    ? h("a", { class: "link", href: withQuery("/console/gpus", { booking: booking_id }) }, "A booking")
     : instance_id && h("a", { class: "link", href: `/console/instances/${instance_id}` }, "A VM");
 
 /** @param {Gpu} gpu */
-const standing = ({ fault, fault_message, fault_since, usable, booking_id, not_clean }) => [
+const statusView = ({ fault, fault_message, fault_since, usable, booking_id, not_clean }) => [
   fault && [
     h("p", null, badge("bad", "Out of service"), ` ${fault}${fault_since ? `, since ${clock(fault_since)}` : ""}`),
     quiet(withCode(fault_message)),
@@ -62,7 +62,7 @@ function disableDialog(node_id, { device_id, parent_id }) {
     command: () =>
       shellLine(["better-compute", "capacity", "disable", node_id, "--gpu", address, "--why", values.why.trim()]),
     submit: (key) =>
-      ask(`/v1/capacity/${node_id}/gpus/disable`, {
+      callApi(`/v1/capacity/${node_id}/gpus/disable`, {
         method: "POST",
         body: { gpus: [address], why: values.why.trim() },
         key,
@@ -78,6 +78,6 @@ function enableDialog(node_id, { device_id, parent_id, fault }) {
     content: () =>
       h("p", null, `This clears its fault, ${fault}. A fault that the node still finds takes it out of service again.`),
     command: () => shellLine(["better-compute", "capacity", "enable", node_id, "--gpu", address]),
-    submit: (key) => ask(`/v1/capacity/${node_id}/gpus/enable`, { method: "POST", body: { gpus: [address] }, key }),
+    submit: (key) => callApi(`/v1/capacity/${node_id}/gpus/enable`, { method: "POST", body: { gpus: [address] }, key }),
   });
 }

@@ -1,19 +1,30 @@
 // @ts-check
-/** What a node's page shows of a host: its column, its room, its guests and its bookings, and how it is drained. */
-import { ask, read } from "./api.js";
-import { bookingAddress, worry } from "./bookings.js";
-import { notClean, offSale } from "./calendar.js";
+/** What a node's page shows of a host: its column, its capacity, its VMs and its bookings, and how it is drained. */
+import { callApi, read } from "./api.js";
+import { bookingUrl, troubleOf } from "./bookings.js";
+import { faultText, notCleanText } from "./calendar.js";
 import { customerLink, customerName } from "./customer_names.js";
 import { checkbox, field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { go, offer } from "./frame.js";
+import { buttonIfAllowed, navigate } from "./frame.js";
 import { ADMIN, enableDialog } from "./host_acts.js";
-import { freeOf, hostColumn } from "./host_fill.js";
+import { freeText, hostColumn } from "./host_fill.js";
 import { openCreate } from "./instance_create.js";
 import { OPERATOR } from "./instance_dialog.js";
-import { closure, guestsOf, hosts, instances, isHost } from "./instances.js";
+import { closedState, hosts, instances, instancesOn, isHost } from "./instances.js";
 import { instanceTable } from "./instances_page.js";
-import { facts, mark, missing, pages, query, quiet, stateBadge, table, toneOf, withCode } from "./lists.js";
+import {
+  facts,
+  loadingOrError,
+  pagedList,
+  quiet,
+  stateBadge,
+  stateDot,
+  table,
+  toneOf,
+  withCode,
+  withQuery,
+} from "./lists.js";
 import { badge, notice, panel } from "./parts.js";
 import { dryRun } from "./preview.js";
 import { shellLine } from "./run_request.js";
@@ -31,11 +42,11 @@ function realMemory({ memory_unused_bytes, swap_bytes, memory_factor }) {
 }
 
 /** @param {import("./instances.js").Host} host */
-export function roomView(host) {
+export function capacityView(host) {
   if (!isHost(host)) return null;
   instances.watch();
   const free = (/** @type {import("./host_columns.js").Measure} */ measure) =>
-    freeOf(host.free[measure], host.total[measure], measure);
+    freeText(host.free[measure], host.total[measure], measure);
   return h(
     "div",
     { class: "room" },
@@ -54,46 +65,53 @@ export function roomView(host) {
 }
 
 /** @param {import("./instances.js").Host} host */
-export function guestsView({ node_id, enabled }) {
-  if (!instances.watch().isRead) return missing(instances);
-  const guests = guestsOf(node_id);
+export function instancesPanel({ node_id, enabled }) {
+  if (!instances.watch().isRead) return loadingOrError(instances);
+  const vms = instancesOn(node_id);
   const create = () => {
-    go("/console/instances");
+    navigate("/console/instances");
     openCreate(node_id);
   };
   return panel(
     "Instances",
-    { actions: enabled && offer("Create here…", OPERATOR, create) },
-    guests.length ? instanceTable(guests, `instances on ${node_id}`, ["host"]) : quiet("This host has no instances."),
+    { actions: enabled && buttonIfAllowed("Create here…", OPERATOR, create) },
+    vms.length ? instanceTable(vms, `instances on ${node_id}`, ["host"]) : quiet("This host has no instances."),
   );
 }
 
 /** @param {import("./instances.js").Host} host */
 export function bookingsView(host) {
   const { node_id } = host,
-    dirty = host.gpus.filter((one) => one.not_clean),
-    faulty = host.gpus.filter((one) => one.fault);
+    dirty = host.gpus.filter((gpu) => gpu.not_clean),
+    faulty = host.gpus.filter((gpu) => gpu.fault);
   /** @param {any[]} bookings */
   const list = (bookings) =>
     table(bookings.toSorted((a, b) => Date.parse(a.starts_at) - Date.parse(b.starts_at)), "booking_id", {
-      Period: (one) =>
-        h("a", { class: "link", href: `${bookingAddress(one)}&node=${node_id}` }, during(one.starts_at, one.ends_at)),
-      Customer: (one) => customerLink(one.owner),
+      Period: (booking) =>
+        h(
+          "a",
+          { class: "link", href: `${bookingUrl(booking)}&node=${node_id}` },
+          during(booking.starts_at, booking.ends_at),
+        ),
+      Customer: (booking) => customerLink(booking.owner),
       GPUs: ({ gpus, node_ids }) => gpus + (node_ids.length > 1 ? `, on each of ${number(node_ids.length)} nodes` : ""),
-      Status: (one) => one.at_risk ? badge("warn", `${capitalized(one.state)}, ${worry(one)}`) : stateBadge(one.state),
+      Status: (booking) =>
+        booking.at_risk
+          ? badge("warn", `${capitalized(booking.state)}, ${troubleOf(booking)}`)
+          : stateBadge(booking.state),
     });
   return panel(
     "Bookings",
-    { actions: h("a", { class: "button", href: query("/console/gpus", { find: `host=${node_id}` }) }, "Calendar") },
-    faulty.length > 0 && notice("bad", h("p", null, offSale(faulty))),
-    dirty.length > 0 && notice("bad", h("p", null, notClean(host, dirty))),
-    pages(query("/v1/bookings", { node_id }), "This node has no bookings.", list),
+    { actions: h("a", { class: "button", href: withQuery("/console/gpus", { find: `host=${node_id}` }) }, "Calendar") },
+    faulty.length > 0 && notice("bad", h("p", null, faultText(faulty))),
+    dirty.length > 0 && notice("bad", h("p", null, notCleanText(host, dirty))),
+    pagedList(withQuery("/v1/bookings", { node_id }), "This node has no bookings.", list),
   );
 }
 
 /** The notice about a host that takes nothing new, or false. @param {import("./instances.js").Host | undefined} host */
-export function closureNote(host) {
-  const state = closure(host);
+export function closedNotice(host) {
+  const state = closedState(host);
   if (!host || !state) return false;
   if (state === "draining") return drainNote(host.node_id);
   return notice(
@@ -105,7 +123,7 @@ export function closureNote(host) {
       " It takes no new instances or bookings until an admin enables it.",
       host.instances + host.bookings > 0 && !host.lost && " Its present ones keep running.",
     ),
-    !host.lost && offer("Enable the host…", ADMIN, () => enableDialog(host.node_id)),
+    !host.lost && buttonIfAllowed("Enable the host…", ADMIN, () => enableDialog(host.node_id)),
   );
 }
 
@@ -113,9 +131,7 @@ export function closureNote(host) {
 function drainNote(node_id) {
   const drain = read(`/v1/capacity/${node_id}/drain?forecast=false`).value;
   if (!drain?.draining) return false;
-  const moving = drain.instances.filter((/** @type {any} */ one) => one.moving).map((/** @type {any} */ one) =>
-    one.name
-  );
+  const moving = drain.instances.filter((/** @type {any} */ vm) => vm.moving).map((/** @type {any} */ vm) => vm.name);
   return notice(
     "warn",
     h(
@@ -134,12 +150,12 @@ function drainNote(node_id) {
         withCode(reason),
       )
     ),
-    offer("End the drain…", ADMIN, () => enableDialog(node_id)),
+    buttonIfAllowed("End the drain…", ADMIN, () => enableDialog(node_id)),
   );
 }
 
-/** @param {any[]} guests */
-const stuck = (guests) => guests.filter((one) => !one.node_id && !one.moving);
+/** The VMs that a drain cannot migrate. In its plan, `node_id` is the destination. @param {any[]} vms */
+const stuck = (vms) => vms.filter((vm) => !vm.node_id && !vm.moving);
 
 /** @param {string} node_id */
 export function drainDialog(node_id) {
@@ -156,7 +172,7 @@ export function drainDialog(node_id) {
       ),
       checkbox("Restart no VM: leave those that cannot migrate live", values, "live"),
       field("Only to hosts with the labels", values, "selector", { placeholder: "e.g. rack=7,site!=ams1" }),
-      plan.view(cost),
+      plan.view(drainEffects),
       field(`Type ${node_id} to confirm`, values, "typed", { key: "confirm" }),
     ],
     isReady: () => plan.current !== null && values.typed.trim().toLowerCase() === node_id,
@@ -164,17 +180,17 @@ export function drainDialog(node_id) {
       const { selector, live } = body(), only = selector ? ["--selector", selector] : [];
       return shellLine(["better-compute", "capacity", "drain", node_id, ...only, ...live ? ["--live"] : []]);
     },
-    submit: (key) => ask("/v1/capacity/drain", { method: "POST", body: body(), key }),
+    submit: (key) => callApi("/v1/capacity/drain", { method: "POST", body: body(), key }),
   });
 }
 
 /** @param {{instances: any[], bookings: any[]}} drain */
-function cost({ instances: guests, bookings }) {
-  const staying = stuck(guests), going = guests.filter((one) => !staying.includes(one));
-  const hit = going.filter(({ state, live }) => !live && (state === "running" || state === "starting"));
-  const live = going.filter((one) => one.live).length;
-  const owners = new Set(hit.map(({ owner }) => owner).filter(Boolean)).size;
-  const copied = size(going.reduce((sum, one) => sum + one.disk_bytes, 0));
+function drainEffects({ instances: vms, bookings }) {
+  const staying = stuck(vms), going = vms.filter((vm) => !staying.includes(vm));
+  const interrupted = going.filter(({ state, live }) => !live && (state === "running" || state === "starting"));
+  const live = going.filter((vm) => vm.live).length;
+  const owners = new Set(interrupted.map(({ owner }) => owner).filter(Boolean)).size;
+  const copied = size(going.reduce((sum, vm) => sum + vm.disk_bytes, 0));
   return [
     h(
       "p",
@@ -183,24 +199,23 @@ function cost({ instances: guests, bookings }) {
         "b",
         null,
         going.length
-          ? `This interrupts ${counted(hit.length, "instance")}${
+          ? `This interrupts ${counted(interrupted.length, "instance")}${
             owners ? ` of ${counted(owners, "customer")}` : ""
           } and copies up to ${copied}.`
           : "No instance is migrated.",
       ),
       live > 0 && ` ${counted(live, "VM")} will migrate live.`,
       staying.length > 0 && ` ${counted(staying.length, "instance")} cannot be migrated.`,
-      bookings.length > 0 &&
-        ` ${counted(bookings.length, "booking")} will stay. Move each from its own page.`,
+      bookings.length > 0 && ` ${counted(bookings.length, "booking")} will stay. Move each from its own page.`,
     ),
-    guests.length > 0 && h(
+    vms.length > 0 && h(
       "div",
       { class: "scrolled", tabindex: 0 },
       table([...staying, ...going], "instance_id", {
-        Instance: (one) => one.name,
-        Customer: (one) => customerName(one.owner),
-        Disks: (one) => size(one.disk_bytes),
-        Destination: (one) => staying.includes(one) ? [mark("warning"), withCode(one.reason)] : one.node_id,
+        Instance: (vm) => vm.name,
+        Customer: (vm) => customerName(vm.owner),
+        Disks: (vm) => size(vm.disk_bytes),
+        Destination: (vm) => staying.includes(vm) ? [stateDot("warning"), withCode(vm.reason)] : vm.node_id,
       }),
     ),
   ];

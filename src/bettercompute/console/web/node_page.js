@@ -4,26 +4,38 @@ import { read } from "./api.js";
 import { commandLog } from "./commands.js";
 import { outageNotice, outagePanels, readVms } from "./dead_host.js";
 import { h } from "./dom.js";
-import { AWAY, fleet } from "./fleet.js";
-import { act, address, frame, go } from "./frame.js";
-import { ADMIN, failoverDialog, hostActs } from "./host_acts.js";
+import { fleet, OFFLINE_STATES } from "./fleet.js";
+import { frame, guardedButton, navigate, urlWith } from "./frame.js";
+import { ADMIN, failoverDialog, hostActions } from "./host_acts.js";
 import { recoverDialog } from "./host_recovery.js";
 import { OPERATOR } from "./instance_dialog.js";
-import { guestsOf, instances, isHost } from "./instances.js";
-import { facts, missing, nodeLinks, pages, query, quiet, table, tabs, time, timelineLog, withCode } from "./lists.js";
+import { instances, instancesOn, isHost } from "./instances.js";
+import {
+  facts,
+  loadingOrError,
+  nodeLinks,
+  pagedList,
+  quiet,
+  table,
+  tabs,
+  time,
+  timelineLog,
+  withCode,
+  withQuery,
+} from "./lists.js";
 import { forgetDialog, labelDialog, lockDialog, revokeDialog, terminalLink, unlockDialog } from "./node_acts.js";
 import { checkNotices, checksView } from "./node_checks.js";
 import { gpusView } from "./node_gpus.js";
-import { bookingsView, closureNote, drainDialog, guestsView, hostOf, roomView } from "./node_guests.js";
+import { bookingsView, capacityView, closedNotice, drainDialog, hostOf, instancesPanel } from "./node_guests.js";
 import { nodeBadges } from "./node_status.js";
 import { columns, inlineCopy, moreMenu, notice, pageHead, panel } from "./parts.js";
 import { recordView, titleOf } from "./records.js";
 import { runDialog } from "./run_dialog.js";
 import { specEditor } from "./spec_editor.js";
-import { capitalized, clock, counted, inZone, size } from "./words.js";
+import { capitalized, clock, counted, size, withLocalTimes } from "./words.js";
 
-/** For the conditions whose message has no fix; docs/reference/failures.md lists them. */
-const CURES = new Map(Object.entries({
+/** The fixes for the conditions whose message names none; docs/reference/failures.md lists them. */
+const FIXES = new Map(Object.entries({
   JournalFull: "Free space on its disk.",
   JournalDiskFull: "Free space on its disk.",
   JournalReplaced: "Check its disk.",
@@ -42,23 +54,23 @@ const BACK = { name: "Fleet", href: "/console/nodes" };
 /** @param {string} id */
 export function nodePage(id) {
   const node = fleet.nodes.get(id), reading = read(`/v1/nodes/${id}`), detail = reading.value;
-  if (!node || !detail) return [pageHead(id, { back: BACK }), missing(reading)];
-  const host = hostOf(id), isDown = host && (host.lost || AWAY.has(node.state));
+  if (!node || !detail) return [pageHead(id, { back: BACK }), loadingOrError(reading)];
+  const host = hostOf(id), isDown = host && (host.lost || OFFLINE_STATES.has(node.state));
   return [
     pageHead(id, {
       back: BACK,
       beside: nodeBadges(node, host),
-      lead: `${AWAY.has(node.state) ? "Offline" : capitalized(node.state)} since ${clock(node.since_ms)}`,
-      actions: acts(node, detail, host),
+      lead: `${OFFLINE_STATES.has(node.state) ? "Offline" : capitalized(node.state)} since ${clock(node.since_ms)}`,
+      actions: nodeActions(node, detail, host),
     }),
     notices(id, detail),
-    isDown ? outageNotice(host) : host && [closureNote(host), missingDisks(host)],
+    isDown ? outageNotice(host) : host && [closedNotice(host), missingDisks(host)],
     node.role === "node" && checkNotices(id, host),
     tabs({
       Overview: () => [
         isDown && outagePanels(host),
-        overview(detail, host && roomView(host)),
-        host && isHost(host) && guestsView(host),
+        overview(detail, host && capacityView(host)),
+        host && isHost(host) && instancesPanel(host),
       ],
       ...(host?.gpus.length && { Bookings: () => bookingsView(host), GPUs: () => panel("", {}, gpusView(host)) }),
       ...(node.role === "node" && { Checks: () => checksView(id) }),
@@ -71,22 +83,23 @@ export function nodePage(id) {
   ];
 }
 
-/** @param {import("./fleet.js").FleetNode} node @param {any} detail @param {import("./instances.js").Host | undefined} host */
-function acts(node, detail, host) {
+/** @param {import("./fleet.js").FleetNode} node @param {any} detail
+ * @param {import("./instances.js").Host | undefined} host */
+function nodeActions(node, detail, host) {
   const { id } = node, dashboard = frame.me?.node_link.replaceAll("{node}", id);
   return [
     dashboard && h("a", { class: "button", href: dashboard, target: "_blank" }, "Dashboard"),
     terminalLink(node, "Terminal"),
     terminalLink(node, "Logs"),
-    act("Run…", OPERATOR, () => runDialog([id])),
-    act("Reboot…", OPERATOR, () => runDialog([id], { kind: "node.reboot" })),
-    !detail.lock && act("Lock…", OPERATOR, () => lockDialog([id])),
+    guardedButton("Run…", OPERATOR, () => runDialog([id])),
+    guardedButton("Reboot…", OPERATOR, () => runDialog([id], { kind: "node.reboot" })),
+    !detail.lock && guardedButton("Lock…", OPERATOR, () => lockDialog([id])),
     moreMenu(
-      act("Label…", { ...OPERATOR, whole: true }, () => labelDialog([id])),
-      node.role === "node" && hostActs(id, host),
-      host && act("Drain…", OPERATOR, () => drainDialog(id)),
-      act("Revoke…", ADMIN, () => revokeDialog(id)),
-      act("Forget…", ADMIN, () => forgetDialog(id)),
+      guardedButton("Label…", { ...OPERATOR, unscoped: true }, () => labelDialog([id])),
+      node.role === "node" && hostActions(id, host),
+      host && guardedButton("Drain…", OPERATOR, () => drainDialog(id)),
+      guardedButton("Revoke…", ADMIN, () => revokeDialog(id)),
+      guardedButton("Forget…", ADMIN, () => forgetDialog(id)),
     ),
   ];
 }
@@ -94,42 +107,43 @@ function acts(node, detail, host) {
 /** What needs attention: locks, revocations, conditions. @param {string} id @param {any} detail */
 function notices(id, { lock, revoked, quarantined, conditions }) {
   /** @param {import("./parts.js").Tone} tone @param {string} headline @param {any} text @param {any} [action] */
-  const told = (tone, headline, text, action) =>
-    notice(tone, h("p", null, h("b", null, inZone(headline))), text && h("p", null, withCode(text)), action);
+  const noticeWith = (tone, headline, text, action) =>
+    notice(tone, h("p", null, h("b", null, withLocalTimes(headline))), text && h("p", null, withCode(text)), action);
   return [
-    lock && told(
+    lock && noticeWith(
       "warn",
-      `Locked by ${lock.by}${lock.until ? ` until ${clock(lock.until)}` : ""}${because(lock)}`,
+      `Locked by ${lock.by}${lock.until ? ` until ${clock(lock.until)}` : ""}${reasonSuffix(lock)}`,
       "A locked node cannot connect, and runs no commands.",
-      act("Unlock…", OPERATOR, () => unlockDialog([id])),
+      guardedButton("Unlock…", OPERATOR, () => unlockDialog([id])),
     ),
-    revoked && told(
+    revoked && noticeWith(
       "bad",
-      `Revoked by ${revoked.by ?? "the control plane"}${because(revoked)}`,
+      `Revoked by ${revoked.by ?? "the control plane"}${reasonSuffix(revoked)}`,
       "It can connect again only with a new join token for its name.",
-      act("Create a join token", { ...ADMIN, whole: true }, () => go("/console/join")),
+      guardedButton("Create a join token", { ...ADMIN, unscoped: true }, () => navigate("/console/join")),
     ),
-    quarantined && told("bad", `Quarantined${because(quarantined)}`, ""),
+    quarantined && noticeWith("bad", `Quarantined${reasonSuffix(quarantined)}`, ""),
     /** @type {any[]} */ (conditions).filter(({ status }) => status === "true").map(({ type, message, reason }) =>
-      told("warn", type + because({ reason: message || reason }), CURES.get(type), conditionAct(id, type))
+      noticeWith("warn", type + reasonSuffix({ reason: message || reason }), FIXES.get(type), conditionButton(id, type))
     ),
   ];
 }
 
 /** @param {string} id @param {string} type */
-function conditionAct(id, type) {
+function conditionButton(id, type) {
   if (type === "DeviceSetup") {
-    return act("Run quick check…", OPERATOR, () => runDialog([id], { kind: "capacity.check" }));
+    return guardedButton("Run quick check…", OPERATOR, () => runDialog([id], { kind: "capacity.check" }));
   }
-  if (type === "PoolUnreachable") return act("Fail over its VMs…", ADMIN, () => failoverDialog(id));
+  if (type === "PoolUnreachable") return guardedButton("Fail over its VMs…", ADMIN, () => failoverDialog(id));
   return ["DeviceFault", "DeviceDisabled"].includes(type) &&
-    h("a", { class: "button", href: address({ tab: "gpus", after: "" }) }, "Show its GPUs");
+    h("a", { class: "button", href: urlWith({ tab: "gpus", after: "" }) }, "Show its GPUs");
 }
 
-/** A host that was reinstalled is connected, but lacks the disks of its VMs. @param {import("./instances.js").Host} host */
+/** A host that was reinstalled is connected, but lacks the disks of its VMs.
+ * @param {import("./instances.js").Host} host */
 function missingDisks(host) {
   instances.watch();
-  if (!guestsOf(host.node_id).some(({ state }) => state === "lost")) return null;
+  if (!instancesOn(host.node_id).some(({ state }) => state === "lost")) return null;
   const vms = (readVms(host.node_id).value ?? []).filter(({ state, left_over }) => state === "lost" && !left_over);
   return vms.length > 0 && notice(
     "bad",
@@ -139,21 +153,21 @@ function missingDisks(host) {
       h("b", null, `The disks of ${counted(vms.length, "VM")} are missing.`),
       " If their file system is only not mounted, mount it. Otherwise recover them from their backups.",
     ),
-    act("Recover VMs…", OPERATOR, () => recoverDialog(host, vms)),
+    guardedButton("Recover VMs…", OPERATOR, () => recoverDialog(host, vms)),
   );
 }
 
-const because = (/** @type {{reason: string}} */ { reason }) => reason ? `: ${reason}` : "";
+const reasonSuffix = (/** @type {{reason: string}} */ { reason }) => reason ? `: ${reason}` : "";
 
 /** @param {any} detail @param {any} capacity */
 function overview({ host, session, load, inventory, site, role, labels }, capacity) {
   const { cpu, memory } = inventory, gpus = inventory.gpus?.gpus ?? [];
   const joined = (/** @type {string[]} */ ...parts) => parts.filter(Boolean).join(", ");
-  const own = /** @type {any[]} */ (labels).filter(({ source }) => source === "operator").map(({ key, value }) =>
-    `${key}=${value}`
-  );
+  const operatorLabels = /** @type {any[]} */ (labels).filter(({ source }) => source === "operator").map((
+    { key, value },
+  ) => `${key}=${value}`);
   /** @param {string} text */
-  const labelLink = (text) => h("a", { class: "link wraps", href: query("/console/nodes", { find: text }) }, text);
+  const labelLink = (text) => h("a", { class: "link wraps", href: withQuery("/console/nodes", { find: text }) }, text);
   return columns(
     panel(
       "Details",
@@ -161,7 +175,7 @@ function overview({ host, session, load, inventory, site, role, labels }, capaci
       facts({
         Site: site,
         Role: role,
-        Labels: own.length && nodeLinks(own, labelLink, own.length),
+        Labels: operatorLabels.length && nodeLinks(operatorLabels, labelLink, operatorLabels.length),
         Hostname: host?.hostname,
         "IP address": host?.address && inlineCopy(host.address),
         Daemon: session.daemon_version &&
@@ -179,11 +193,11 @@ function overview({ host, session, load, inventory, site, role, labels }, capaci
 }
 
 /** @param {string} id */
-const timeline = (id) => pages(`/v1/nodes/${id}/timeline?limit=100`, "Nothing has happened yet.", timelineLog);
+const timeline = (id) => pagedList(`/v1/nodes/${id}/timeline?limit=100`, "Nothing has happened yet.", timelineLog);
 
 /** @param {string} id */
 const commands = (id) =>
-  pages(
+  pagedList(
     `/v1/commands?node_id=${id}`,
     "No command has been run on it.",
     (all) => commandLog(all, ({ kind, created_by }) => `${kind} by ${created_by}`),
@@ -191,10 +205,10 @@ const commands = (id) =>
 
 /** @param {string} id */
 const certificates = (id) =>
-  pages(`/v1/nodes/${id}/certificates`, "It has no certificate.", (all) =>
+  pagedList(`/v1/nodes/${id}/certificates`, "It has no certificate.", (all) =>
     table(all, "serial", {
       "Serial number": ({ serial }) => h("code", null, serial),
-      Status: ({ state, reason }) => capitalized(state) + because({ reason }),
+      Status: ({ state, reason }) => capitalized(state) + reasonSuffix({ reason }),
       Issued: ({ issued_at }) => time(issued_at),
       Expires: ({ not_after }) => time(not_after),
     }));

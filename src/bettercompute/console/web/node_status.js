@@ -2,15 +2,15 @@
 /** All that is true of a node's state, as badges. */
 import { failedBadge } from "./checks.js";
 import { h } from "./dom.js";
-import { AWAY, flagWords, isAiling } from "./fleet.js";
-import { closure } from "./instances.js";
+import { flagWords, hasCondition, OFFLINE_STATES } from "./fleet.js";
+import { closedState } from "./instances.js";
 import { stateBadge, toneOf } from "./lists.js";
 import { badge } from "./parts.js";
 import { capitalized, listed } from "./words.js";
 
 /** @param {string} state as the API names it */
 export const connectionBadge = (state) =>
-  AWAY.has(state)
+  OFFLINE_STATES.has(state)
     ? badge(toneOf(state), state === "unreachable" ? "Offline, unreachable" : "Offline")
     : stateBadge(state);
 
@@ -21,7 +21,7 @@ export const nodeBadges = (node, host) =>
     { class: "badges" },
     connectionBadge(node.state),
     flagWords(node).map((word) => badge(word === "locked" ? "warn" : "bad", capitalized(word))),
-    closure(host) && stateBadge(closure(host)),
+    closedState(host) && stateBadge(closedState(host)),
     host?.check_failed && failedBadge(),
-    isAiling(node) && badge("warn", listed(node.conditions ?? [], 1)),
+    hasCondition(node) && badge("warn", listed(node.conditions ?? [], 1)),
   );

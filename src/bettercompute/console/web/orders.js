@@ -1,22 +1,22 @@
 // @ts-check
 /** The order of an instance for a customer, by a plan, and the choice of a plan. */
-import { ask, read } from "./api.js";
+import { callApi, read } from "./api.js";
 import { customerName } from "./customer_names.js";
-import { choice, field, fields, fold, formDialog } from "./dialog.js";
+import { choice, field, fieldRow, fold, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { go } from "./frame.js";
+import { navigate } from "./frame.js";
 import { addressField, allowField, keysField, userDataField } from "./instance_fields.js";
 import { createBody, instanceCommand } from "./instance_request.js";
 import {
   firstPasswordField,
-  forSystem,
   hasCloudInit,
   imageChoice,
-  isChosen,
+  isSystemChosen,
   platformFold,
   systemFields,
+  valuesForSystem,
 } from "./instance_system.js";
-import { missing, quiet } from "./lists.js";
+import { loadingOrError, quiet } from "./lists.js";
 import { hourlyPrice, money, priceOf, sizeOf, throttleOf, trafficOf, unitPrice } from "./money.js";
 
 /** @typedef {Record<string, any>} Values */
@@ -25,11 +25,11 @@ const EVERY_MS = 30_000;
 
 export const readSalesPlans = () => read("/v1/plans?limit=500", EVERY_MS);
 
-/** It chooses the smallest if the chosen one is not among them.
+/** A choice among the plans that fit. If `values.plan` is not one of them, it becomes the smallest.
  * @param {Values} values @param {(plan: Values) => boolean} [fits] @param {boolean} [withPrice] */
 export function planChoice(values, fits = () => true, withPrice = true) {
   const reading = readSalesPlans();
-  if (!reading.value) return missing(reading);
+  if (!reading.value) return loadingOrError(reading);
   const plans = /** @type {Values[]} */ (reading.value.items).filter(fits)
     .sort((a, b) => a.memory_bytes - b.memory_bytes || a.vcpus - b.vcpus);
   const chosen = plans.find(({ name }) => name === values.plan) ?? plans[0];
@@ -49,11 +49,11 @@ export function planChoice(values, fits = () => true, withPrice = true) {
 /** @param {string} owner */
 export function orderDialog(owner) {
   /** @type {Values} */ const values = { name: "", owner };
-  const body = () => createBody(forSystem(values));
+  const body = () => createBody(valuesForSystem(values));
   formDialog(`Create an instance for ${customerName(owner)}`, {
     button: "Create",
     content: () => [
-      fields(
+      fieldRow(
         field("Name", values, "name", { required: true, maxlength: 63, placeholder: "e.g. web-1" }),
         imageChoice(values, owner, { installers: true }),
       ),
@@ -70,20 +70,20 @@ export function orderDialog(owner) {
         hasCloudInit(values) && userDataField(values, "#cloud-config"),
       ),
       fold("IP addresses", addressField(values)),
-      values.plan && total(body),
+      values.plan && quoteView(body),
       quiet("It is billed from its first start until it is deleted, also while it is stopped."),
     ],
-    isReady: () => Boolean(values.name.trim() && values.plan) && isChosen(values),
+    isReady: () => Boolean(values.name.trim() && values.plan) && isSystemChosen(values),
     command: () => instanceCommand("create", values.name.trim() || "NAME", body()),
     submit: async (key) => {
-      const { instance_id } = await ask("/v1/instances", { method: "POST", body: body(), key });
-      go(`/console/instances/${instance_id}`);
+      const { instance_id } = await callApi("/v1/instances", { method: "POST", body: body(), key });
+      navigate(`/console/instances/${instance_id}`);
     },
   });
 }
 
 /** What the ledger will charge for an order. @param {() => Values} body throws while a field cannot be read */
-function total(body) {
+function quoteView(body) {
   const query = new URLSearchParams();
   try {
     const order = body();
@@ -94,7 +94,7 @@ function total(body) {
     return quiet(/** @type {Error} */ (error).message);
   }
   const reading = read(`/v1/quotes/order?${query}`, EVERY_MS);
-  if (!reading.value) return missing(reading);
+  if (!reading.value) return loadingOrError(reading);
   const { hourly, monthly, currency } = reading.value;
   const { lines, usage } = /** @type {Record<string, Values[]>} */ (reading.value);
   const parts = lines.filter((line) => line.price)

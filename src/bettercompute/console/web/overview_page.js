@@ -2,35 +2,35 @@
 /** The front page: what needs a person, what is sold and what is free. An empty installation is led to its first VM. */
 import { read } from "./api.js";
 import { h } from "./dom.js";
-import { checkTrouble, REPORTED, troubleList, troubles } from "./findings.js";
-import { act, go } from "./frame.js";
+import { CHECKS_IN_TROUBLES, checkTrouble, troubleList, troubles } from "./findings.js";
+import { guardedButton, navigate } from "./frame.js";
 import { eventLog, withoutSteps } from "./history_pages.js";
 import { ADMIN, enableDialog } from "./host_acts.js";
 import { addImageDialog } from "./images_page.js";
 import { openCreate } from "./instance_create.js";
 import { OPERATOR } from "./instance_dialog.js";
 import { openSearch } from "./instance_search.js";
-import { mark, missing, nodeLink, withCode } from "./lists.js";
+import { loadingOrError, nodeLink, stateDot, withCode } from "./lists.js";
 import { addNetworkDialog } from "./networks_page.js";
-import { pageHead, panel, usage } from "./parts.js";
+import { pageHead, panel, usageBar } from "./parts.js";
 import { counted, number, size } from "./words.js";
 
 // The doctor reads the whole fleet, for one caller at a time.
 const DOCTOR_EVERY_MS = 60_000, EVENTS_MAX = 8;
 /** The events that are news. The API filters them, so that a busy fleet's routine cannot fill the page. */
 const NEWS = [
-  ...["joined", "unreachable", "fenced", "unfenced", "locked", "forgotten", "memory-low"].map((one) => `node.${one}`),
-  ...["changed", "failed", "settings-changed", "transferred", "import-*"].map((one) => `instance.${one}`),
+  ...["joined", "unreachable", "fenced", "unfenced", "locked", "forgotten", "memory-low"].map((name) => `node.${name}`),
+  ...["changed", "failed", "settings-changed", "transferred", "import-*"].map((name) => `instance.${name}`),
   ...["address", "approval", "backup", "booking", "customer", "dispatch", "machine", "plan", "prices", "rollout"]
-    .concat("security", "spending", "traffic", "volume").map((one) => `${one}.*`),
+    .concat("security", "spending", "traffic", "volume").map((area) => `${area}.*`),
   "ledger.credited",
 ];
 const NEWS_PATH = `/v1/events?newest_first=true&limit=50&${new URLSearchParams(NEWS.map((type) => ["type", type]))}`;
-const PASSING_STATES = ["starting", "stopping", "deleting"];
+const TRANSIENT_STATES = ["starting", "stopping", "deleting"];
 
 export function overviewPage() {
   const reading = read("/v1/overview"), counts = reading.value;
-  if (!counts) return [pageHead("Overview"), missing(reading)];
+  if (!counts) return [pageHead("Overview"), loadingOrError(reading)];
   const instances = Object.values(counts.instances).reduce((sum, count) => sum + count, 0);
   const products = [
     (instances > 0 || counts.free.vcpus > 0) && virtualMachines(counts, instances),
@@ -41,10 +41,10 @@ export function overviewPage() {
     instances > 0 && counted(instances, "instance"),
     counts.sold.gpus > 0 && counted(counts.sold.gpus, "GPU"),
     counts.machines_rented > 0 && counted(counts.machines_rented, "server"),
-  ].filter((one) => one !== false);
+  ].filter((text) => text !== false);
   const isNew = !sold.length && !counts.bookings_ahead && !counts.machines;
   const events = withoutSteps(read(NEWS_PATH).value?.items ?? [])
-    .filter(({ payload }) => !PASSING_STATES.includes(payload.state)).slice(0, EVENTS_MAX);
+    .filter(({ payload }) => !TRANSIENT_STATES.includes(payload.state)).slice(0, EVENTS_MAX);
   return [
     pageHead("Overview", {
       lead: sold.length ? `Sold: ${new Intl.ListFormat("en-GB").format(sold)}.` : "Nothing is sold yet.",
@@ -63,24 +63,25 @@ const viewLink = (view, text) => h("a", { class: "link", href: `/console/${view}
 function attention() {
   const doctor = read("/v1/doctor", DOCTOR_EVERY_MS);
   /** @type {import("./findings.js").Check[]} */ const checks = doctor.value?.checks ?? [];
-  // The troubles are fresher than the doctor's word on them.
-  const others = checks.filter(({ name, level }) => level !== "ok" && !REPORTED.includes(name));
+  // `troubles` reports these checks too, from fresher data.
+  const others = checks.filter(({ name, level }) => level !== "ok" && !CHECKS_IN_TROUBLES.includes(name));
   const all = [...troubles(), ...others.map(checkTrouble)];
   const { failed = [], warning = [] } = Object.groupBy(all, ({ level }) => level);
   return panel(
     "Needs attention",
     { actions: viewLink("health", "All checks") },
     all.length > 0 && troubleList([...failed, ...warning]),
-    !doctor.value ? missing(doctor) : !all.length && h("p", null, mark("ok"), "Nothing needs attention."),
+    !doctor.value ? loadingOrError(doctor) : !all.length && h("p", null, stateDot("ok"), "Nothing needs attention."),
   );
 }
 
 /** @param {string} title @param {string} view @param {string} lead @param {...any} meters */
 const product = (title, view, lead, ...meters) => panel(title, { lead, actions: viewLink(view, "Show") }, meters);
 
-/** To sell out is no fault, so the bar warns only when nothing is left. @param {string} name @param {number} sold @param {number} free */
+/** To sell out is no fault, so the bar warns only when nothing is left.
+ * @param {string} name @param {number} sold @param {number} free */
 const meter = (name, sold, free, words = number) =>
-  usage(name, sold && sold / (sold + free), `${words(sold)} sold, ${words(free)} free`, 1);
+  usageBar(name, sold && sold / (sold + free), `${words(sold)} sold, ${words(free)} free`, 1);
 
 /** @param {any} counts @param {number} all */
 const virtualMachines = ({ instances, hosts, sold, free, troubles }, all) =>
@@ -116,8 +117,10 @@ function metal({ machines, machines_rented, machines_free }) {
 }
 
 /** Why a host that is enabled takes no instance. */
-function hindrance() {
-  const host = read("/v1/capacity?limit=20").value?.items.find((/** @type {any} */ one) => one.enabled && one.reason);
+function whyHostIsUnusable() {
+  const host = read("/v1/capacity?limit=20").value?.items.find((/** @type {any} */ candidate) =>
+    candidate.enabled && candidate.reason
+  );
   if (!host) return null;
   const why = host.lacks[0]?.message ??
     (host.reason === "runtime"
@@ -130,13 +133,13 @@ function hindrance() {
 function firstSteps({ nodes, free, images }) {
   const hasHost = free.vcpus > 0;
   const networks = read("/v1/networks").value?.items ?? [];
-  const create = () => [go("/console/instances"), openCreate()];
+  const create = () => [navigate("/console/instances"), openCreate()];
   /** @param {boolean} isDone @param {any} text @param {any} button */
   const step = (isDone, text, button) =>
     h(
       "li",
       { class: "apart" },
-      h("div", null, mark(isDone ? "ok" : "stopped"), text, isDone && quietly(" (done)")),
+      h("div", null, stateDot(isDone ? "ok" : "stopped"), text, isDone && quietly(" (done)")),
       button,
     );
   const quietly = (/** @type {string} */ text) => h("span", { class: "quiet" }, text);
@@ -149,24 +152,24 @@ function firstSteps({ nodes, free, images }) {
       step(
         nodes > 0,
         "Install bcd on a server.",
-        act("Add a node", { needs: "operator" }, () => go("/console/join")),
+        guardedButton("Add a node", { needs: "operator" }, () => navigate("/console/join")),
       ),
       step(
         hasHost,
-        ["Install libvirt there, and enable the host.", !hasHost && hindrance()],
-        nodes > 0 && act("Enable a host…", ADMIN, () => enableDialog()),
+        ["Install libvirt there, and enable the host.", !hasHost && whyHostIsUnusable()],
+        nodes > 0 && guardedButton("Enable a host…", ADMIN, () => enableDialog()),
       ),
       step(
         images > 0,
         "Choose the systems to sell from the catalog of images.",
-        act("Add an image…", OPERATOR, addImageDialog),
+        guardedButton("Add an image…", OPERATOR, addImageDialog),
       ),
       step(
-        networks.some((/** @type {any} */ one) => !one.nat),
+        networks.some((/** @type {any} */ network) => !network.nat),
         "If you have public IP addresses, add them. Otherwise VMs get private ones.",
-        act("Add a network…", ADMIN, addNetworkDialog),
+        guardedButton("Add a network…", ADMIN, addNetworkDialog),
       ),
-      step(false, "Create the instance.", hasHost && images > 0 && act("Create…", OPERATOR, create)),
+      step(false, "Create the instance.", hasHost && images > 0 && guardedButton("Create…", OPERATOR, create)),
     ),
   );
 }

@@ -1,15 +1,15 @@
 // @ts-check
 /** One customer's networks with a picture of them, and its floating IPs and routers. */
-import { ask, read } from "./api.js";
+import { callApi, read } from "./api.js";
 import { checkbox, choice, closeButton, field, formDialog, openDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { offer } from "./frame.js";
-import { entries } from "./inputs.js";
-import { OPERATOR, pathOf } from "./instance_dialog.js";
+import { buttonIfAllowed } from "./frame.js";
+import { splitList } from "./inputs.js";
+import { instancePath, OPERATOR } from "./instance_dialog.js";
 import { instanceCommand } from "./instance_request.js";
 import { statusesOf } from "./instance_status.js";
 import { quiet, stateBadge, table, withCode } from "./lists.js";
-import { badge, loaded, notice, panel } from "./parts.js";
+import { badge, notice, panel, whenLoaded } from "./parts.js";
 import { reverseNames } from "./reverse_dns.js";
 import { readReserved, readRouters, reservedTable, routersTable } from "./routers.js";
 import { shellLine } from "./run_request.js";
@@ -19,8 +19,9 @@ import { listed } from "./words.js";
 
 const ROWS_MAX = 500;
 
-/** An empty owner stands for what has none. @param {string} path @param {string} owner */
-const whose = (path, owner) => `${path}?${new URLSearchParams({ owner })}`;
+/** Unlike `withQuery`, this keeps an empty owner, which selects what belongs to no customer.
+ * @param {string} path @param {string} owner */
+const withOwner = (path, owner) => `${path}?${new URLSearchParams({ owner })}`;
 
 /** @param {string} owner */
 const ownerOption = (owner) => owner ? ["--owner", owner] : [];
@@ -36,20 +37,20 @@ const instanceLink = (instance) =>
   h("a", { class: "link wraps", href: `/console/instances/${instance.instance_id}` }, titleOf(instance));
 
 /** @param {string} noun @param {string} owner */
-const readOwned = (noun, owner) => read(`${whose(`/v1/${noun}`, owner)}&limit=${ROWS_MAX}`);
+const readOwned = (noun, owner) => read(`${withOwner(`/v1/${noun}`, owner)}&limit=${ROWS_MAX}`);
 
 /** Also those that are being deleted, since they keep their network until their hosts have confirmed that.
  * @param {Values} network @returns {Values[]} */
 const membersOf = ({ name, owner }) =>
-  (readOwned("instances", owner).value?.items ?? []).filter((/** @type {Values} */ one) =>
-    one.private_networks.some((/** @type {Values} */ nic) => nic.name === name)
+  (readOwned("instances", owner).value?.items ?? []).filter((/** @type {Values} */ vm) =>
+    vm.private_networks.some((/** @type {Values} */ nic) => nic.name === name)
   );
 
 /** @param {string} owner */
 export function ownerNetworks(owner) {
   const readings = ["instances", "private-networks", "addresses"].map((noun) => readOwned(noun, owner));
   const unread = [...readings, readRouters(owner), readReserved(owner)].find(({ value }) => !value);
-  if (unread) return loaded(unread, () => null);
+  if (unread) return whenLoaded(unread, () => null);
   const [all, networks, addresses] = readings.map(({ value }) => /** @type {Values[]} */ (value.items));
   const instances = all.filter(({ state }) => state !== "deleting").sort((a, b) => a.name.localeCompare(b.name));
   return [
@@ -57,13 +58,13 @@ export function ownerNetworks(owner) {
     instances.length > 0 && panel("Connections", {}, picture(instances, networks)),
     panel(
       "Private networks",
-      { actions: offer("Add a private network…", OPERATOR, () => addNetworkDialog(owner)) },
+      { actions: buttonIfAllowed("Add a private network…", OPERATOR, () => addNetworkDialog(owner)) },
       networks.length ? networkTable(networks) : quiet("No private networks."),
     ),
     openStackPanels(owner, networks, all),
     panel(
       "Floating IPs",
-      { actions: offer("Add a floating IP…", OPERATOR, () => addAddressDialog(owner)) },
+      { actions: buttonIfAllowed("Add a floating IP…", OPERATOR, () => addAddressDialog(owner)) },
       addresses.length ? addressTable(addresses, instances) : quiet("No floating IPs."),
     ),
     reverseNames({ owner }),
@@ -73,22 +74,23 @@ export function ownerNetworks(owner) {
 /** @param {Values[]} networks */
 const networkTable = (networks) =>
   table(networks, "network_id", {
-    Name: (one) => h("span", { class: "anywhere", title: one.name }, titleOf(one)),
+    Name: (network) => h("span", { class: "anywhere", title: network.name }, titleOf(network)),
     "IP range": ({ subnets }) => subnets.map((/** @type {Values} */ { range }) => range).join(", ") || "None yet",
     Instances: ({ addresses_used }) => String(addresses_used),
     Firewalls: ({ filtered }) => filtered ? "Apply inside it" : "Do not apply",
-    "": (one) => offer("Delete…", OPERATOR, () => deleteNetworkDialog(one)),
+    "": (network) => buttonIfAllowed("Delete…", OPERATOR, () => deleteNetworkDialog(network)),
   });
 
 /** Routers and reserved addresses, which few customers have.
  * @param {string} owner @param {Values[]} networks @param {Values[]} instances */
 function openStackPanels(owner, networks, instances) {
   const routers = readRouters(owner).value ?? [], reserved = readReserved(owner).value ?? [];
-  /** @param {Values} one */
-  const holderOf = (one) => instances.find(({ instance_id }) => instance_id === one.instance_id);
+  /** @param {Values} reservation */
+  const holderOf = (reservation) => instances.find(({ instance_id }) => instance_id === reservation.instance_id);
   const views = {
-    holder: (/** @type {Values} */ one) => instanceLink(holderOf(one) ?? { ...one, title: "Its VM" }),
-    release: (/** @type {Values} */ one) => disconnectButton(holderOf(one), one.network),
+    holder: (/** @type {Values} */ reservation) =>
+      instanceLink(holderOf(reservation) ?? { ...reservation, title: "Its VM" }),
+    release: (/** @type {Values} */ reservation) => disconnectButton(holderOf(reservation), reservation.network),
   };
   return [
     routers.length > 0 && panel(
@@ -108,35 +110,30 @@ function openStackPanels(owner, networks, instances) {
  * @param {Values[]} instances @param {Values[]} networks */
 function picture(instances, networks) {
   /** @param {string} network @param {any} content false: the line passes by */
-  const stop = (network, content) =>
+  const lineCell = (network, content) =>
     h("td", { class: content ? "line stop" : "line", "data-column": network }, content);
-  /** @param {Values} one */
-  const outside = (one) => [
-    h("div", null, one.addresses.join(", "), h("span", { class: "quiet" }, ` ${one.network}`)),
-    one.floating_addresses.map((/** @type {Values} */ { address }) =>
+  /** @param {Values} vm */
+  const publicAddresses = (vm) => [
+    h("div", null, vm.addresses.join(", "), h("span", { class: "quiet" }, ` ${vm.network}`)),
+    vm.floating_addresses.map((/** @type {Values} */ { address }) =>
       h("div", null, address, h("span", { class: "quiet" }, " floating"))
     ),
-    one.ports.map((/** @type {Values} */ port) => h("div", null, portText(port))),
+    vm.ports.map((/** @type {Values} */ port) => h("div", null, portText(port))),
   ];
-  /** @param {Values} one */
-  const row = (one) =>
+  /** @param {Values} vm */
+  const row = (vm) =>
     h(
       "tr",
-      { key: one.instance_id },
-      h(
-        "th",
-        { scope: "row" },
-        h("i", { class: statusesOf(one)[0].tone }),
-        instanceLink(one),
-      ),
-      stop("Internet", outside(one)),
+      { key: vm.instance_id },
+      h("th", { scope: "row" }, h("i", { class: statusesOf(vm)[0].tone }), instanceLink(vm)),
+      lineCell("Internet", publicAddresses(vm)),
       networks.map(({ name, title }) =>
-        stop(
+        lineCell(
           title || name,
-          one.private_networks.find((/** @type {Values} */ card) => card.name === name)?.address.split("/")[0],
+          vm.private_networks.find((/** @type {Values} */ nic) => nic.name === name)?.address.split("/")[0],
         )
       ),
-      h("td", null, offer("Connect…", OPERATOR, () => connectDialog(one, networks))),
+      h("td", null, buttonIfAllowed("Connect…", OPERATOR, () => connectDialog(vm, networks))),
     );
   /** @param {Values} network */
   const head = (network) =>
@@ -163,19 +160,20 @@ function picture(instances, networks) {
 const addressTable = (addresses, instances) =>
   table(addresses, "address_id", {
     "IP address": ({ address, prefix }) => address.includes(":") ? prefix : address,
-    Name: (one) => h("span", { class: "anywhere" }, one.ordered ? "Extra IP address of an order" : titleOf(one)),
+    Name: (floating) =>
+      h("span", { class: "anywhere" }, floating.ordered ? "Extra IP address of an order" : titleOf(floating)),
     Status: ({ state, message, block }) => [
       block ? [badge("bad", "Null-routed"), quiet(block.reason)] : stateBadge(state),
       message && quiet(withCode(message)),
     ],
     VM: ({ instance_id, instance_name }) => instance_id && instanceLink({ instance_id, name: instance_name }),
-    "": (one) =>
-      one.state !== "removing" && h(
+    "": (floating) =>
+      floating.state !== "removing" && h(
         "div",
         { class: "acts" },
-        instances.length > 0 && offer("Assign…", OPERATOR, () => assignDialog(one, instances)),
-        one.instance_id && offer("Unassign…", OPERATOR, () => unassignDialog(one)),
-        offer("Delete…", OPERATOR, () => deleteAddressDialog(one)),
+        instances.length > 0 && buttonIfAllowed("Assign…", OPERATOR, () => assignDialog(floating, instances)),
+        floating.instance_id && buttonIfAllowed("Unassign…", OPERATOR, () => unassignDialog(floating)),
+        buttonIfAllowed("Delete…", OPERATOR, () => deleteAddressDialog(floating)),
       ),
   });
 
@@ -198,32 +196,33 @@ function addNetworkDialog(owner) {
         ...values.filtered ? ["--filtered"] : [],
         ...ownerOption(owner),
       ]),
-    submit: (key) => ask("/v1/private-networks", { method: "POST", body: body(), key }),
+    submit: (key) => callApi("/v1/private-networks", { method: "POST", body: body(), key }),
   });
 }
 
 /** @param {Values} network */
 function deleteNetworkDialog(network) {
   const { name, owner, network_id } = network;
-  /** @param {Values} one */
-  const isIts = (one) => one.network_id === network_id;
-  const holders = () =>
+  /** @param {Values} item */
+  const isInNetwork = (item) => item.network_id === network_id;
+  const membersNotice = () =>
     notice(
       "warn",
       h("p", null, "It cannot be deleted while VMs are connected to it. Disconnect them first."),
-      membersOf(network).map((one) =>
-        h("p", { class: "apart" }, titleOf(one), disconnectButton(one, name, () => deleteNetworkDialog(network)))
+      membersOf(network).map((vm) =>
+        h("p", { class: "apart" }, titleOf(vm), disconnectButton(vm, name, () => deleteNetworkDialog(network)))
       ),
     );
   function content() {
-    const router = readRouters(owner).value?.find(isIts), reserved = readReserved(owner).value?.filter(isIts) ?? [];
+    const router = readRouters(owner).value?.find(isInNetwork),
+      reserved = readReserved(owner).value?.filter(isInNetwork) ?? [];
     return [
-      membersOf(network).length > 0 ? holders() : h("p", null, "No VM is connected to it. Its billing ends now."),
+      membersOf(network).length > 0 ? membersNotice() : h("p", null, "No VM is connected to it. Its billing ends now."),
       router && h("p", null, `Its router ${titleOf(router)} is deleted with it.`),
       reserved.length > 0 && h(
         "p",
         null,
-        `Its reserved IP addresses are deleted with it: ${listed(reserved.map((one) => one.address))}.`,
+        `Its reserved IP addresses are deleted with it: ${listed(reserved.map((reservation) => reservation.address))}.`,
       ),
     ];
   }
@@ -233,7 +232,7 @@ function deleteNetworkDialog(network) {
     content,
     isReady: () => membersOf(network).length === 0,
     command: () => shellLine(["better-compute", "networks", "remove", name, "--cascade", ...ownerOption(owner)]),
-    submit: () => ask(`${whose(`/v1/private-networks/${name}`, owner)}&cascade=true`, { method: "DELETE" }),
+    submit: () => callApi(`${withOwner(`/v1/private-networks/${name}`, owner)}&cascade=true`, { method: "DELETE" }),
   });
 }
 
@@ -245,14 +244,14 @@ function disconnectButton(instance, network, next) {
   if (!instance) return null;
   if (instance.state === "deleting") return badge("busy", "Deleting");
   const body = { leave: [network], ...!isOff(instance) && { restart: true } };
-  return offer("Disconnect…", OPERATOR, () =>
+  return buttonIfAllowed("Disconnect…", OPERATOR, () =>
     formDialog(`Disconnect ${titleOf(instance)} from ${network}`, {
       button: "Disconnect",
       content: () =>
         h("p", null, body.restart && h("b", null, "The VM is restarted. "), "It loses its NIC in this network."),
       command: () => instanceCommand("set", instance.instance_id, body),
       async submit(key) {
-        await ask(pathOf(instance), { method: "PATCH", body, key });
+        await callApi(instancePath(instance), { method: "PATCH", body, key });
         next?.();
       },
     }));
@@ -260,14 +259,14 @@ function disconnectButton(instance, network, next) {
 
 /** @param {Values} instance @param {Values[]} networks */
 function connectDialog(instance, networks) {
-  /** @type {string[]} */ const joined = instance.private_networks.map((/** @type {Values} */ card) => card.name);
-  /** @type {string[]} */ const published = instance.ports.map((/** @type {Values} */ one) =>
-    `${one.protocol}/${one.guest_port}`
+  /** @type {string[]} */ const joined = instance.private_networks.map((/** @type {Values} */ nic) => nic.name);
+  /** @type {string[]} */ const published = instance.ports.map((/** @type {Values} */ port) =>
+    `${port.protocol}/${port.guest_port}`
   );
   const chosen = Object.fromEntries(networks.map(({ name }) => [name, joined.includes(name)]));
   const values = { ports: published.join(", "), dhcp: instance.dhcp };
   function body() {
-    const names = Object.keys(chosen), ports = entries(values.ports.toLowerCase());
+    const names = Object.keys(chosen), ports = splitList(values.ports.toLowerCase());
     const lists = {
       join: names.filter((name) => chosen[name] && !joined.includes(name)),
       leave: names.filter((name) => !chosen[name] && joined.includes(name)),
@@ -288,7 +287,9 @@ function connectDialog(instance, networks) {
       h(
         "div",
         null,
-        networks.map((one) => checkbox(`Connected to ${titleOf(one)} (${one.range || "no range"})`, chosen, one.name)),
+        networks.map((network) =>
+          checkbox(`Connected to ${titleOf(network)} (${network.range || "no range"})`, chosen, network.name)
+        ),
       ),
       field("Forwarded ports, for a VM behind NAT", values, "ports", { placeholder: "e.g. tcp/22, udp/53" }),
       checkbox("Offer its IP address by DHCP", values, "dhcp"),
@@ -298,7 +299,8 @@ function connectDialog(instance, networks) {
     isReady: () => Object.keys(body()).length > 0,
     command: () => instanceCommand("set", instance.instance_id, body()),
     async submit(key) {
-      const change = body(), { private_networks } = await ask(pathOf(instance), { method: "PATCH", body: change, key });
+      const change = body(),
+        { private_networks } = await callApi(instancePath(instance), { method: "PATCH", body: change, key });
       const added = private_networks.filter((/** @type {Values} */ nic) => change.join?.includes(nic.name));
       if (added.length) guestStepDialog(instance.name, added);
     },
@@ -347,7 +349,7 @@ function addAddressDialog(owner) {
         ...[...ownerOption(owner), ...values.ipv6 ? ["--ipv6"] : []],
       ]);
     },
-    submit: (key) => ask("/v1/addresses", { method: "POST", body: body(), key }),
+    submit: (key) => callApi("/v1/addresses", { method: "POST", body: body(), key }),
   });
 }
 
@@ -358,7 +360,8 @@ const addressCommand = ({ name, owner }, verb, ...words) =>
 /** @param {Values} address @param {Values[]} instances */
 function assignDialog(address, instances) {
   const { name, owner, instance_id, state, guest_command } = address;
-  const others = instances.filter((one) => state === "waiting" || one.instance_id !== instance_id);
+  // A waiting IP is assigned to the same VM again to force it, and any other to another VM.
+  const others = instances.filter((vm) => state === "waiting" || vm.instance_id !== instance_id);
   const values = {
     instance: state === "waiting" && instance_id || (others[0] ?? instances[0]).instance_id,
     force: false,
@@ -366,17 +369,12 @@ function assignDialog(address, instances) {
   formDialog(`Assign ${address.address}`, {
     button: "Assign",
     content: () => [
-      choice(
-        "VM",
-        values,
-        "instance",
-        instances.map((one) => ({ value: one.instance_id, text: titleOf(one) })),
-      ),
+      choice("VM", values, "instance", instances.map((vm) => ({ value: vm.instance_id, text: titleOf(vm) }))),
       checkbox("Force it: do not wait until the previous VM's host has released it", values, "force"),
       h("p", null, "No VM is restarted.", guest_command && [" In the guest, run ", h("code", null, guest_command)]),
     ],
     command: () => addressCommand(address, "assign", values.instance, ...values.force ? ["--now"] : []),
-    submit: (key) => ask(whose(`/v1/addresses/${name}/assign`, owner), { method: "POST", body: values, key }),
+    submit: (key) => callApi(withOwner(`/v1/addresses/${name}/assign`, owner), { method: "POST", body: values, key }),
   });
 }
 
@@ -387,7 +385,8 @@ const unassignDialog = (address) =>
     content: () =>
       h("p", null, `${address.address} stops answering. It stays the customer's, and is billed as before.`),
     command: () => addressCommand(address, "unassign"),
-    submit: (key) => ask(whose(`/v1/addresses/${address.name}/unassign`, address.owner), { method: "POST", key }),
+    submit: (key) =>
+      callApi(withOwner(`/v1/addresses/${address.name}/unassign`, address.owner), { method: "POST", key }),
   });
 
 /** @param {Values} address */
@@ -398,5 +397,5 @@ const deleteAddressDialog = (address) =>
     content: () =>
       h("p", null, `${address.address} stops answering, and returns to the pool. Another customer may get it.`),
     command: () => addressCommand(address, "remove"),
-    submit: () => ask(whose(`/v1/addresses/${address.name}`, address.owner), { method: "DELETE" }),
+    submit: () => callApi(withOwner(`/v1/addresses/${address.name}`, address.owner), { method: "DELETE" }),
   });

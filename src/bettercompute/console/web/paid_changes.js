@@ -1,12 +1,12 @@
 // @ts-check
 /** What a shop has sold and an instance does not have yet, in words, and the dialog that cancels it. */
-import { ask, read } from "./api.js";
+import { callApi, read } from "./api.js";
 import { formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { refusal } from "./frame.js";
-import { pathOf, wording } from "./instance_dialog.js";
+import { whyForbidden } from "./frame.js";
+import { instancePath, wording } from "./instance_dialog.js";
 import { reasonField } from "./instance_fields.js";
-import { query } from "./lists.js";
+import { withQuery } from "./lists.js";
 import { sizeOf } from "./money.js";
 import { readSalesPlans } from "./orders.js";
 import { shellLine } from "./run_request.js";
@@ -16,20 +16,20 @@ import { counted, size, traffic } from "./words.js";
 
 /** As `GET /v1/instances/ID/order` answers it, while a change is pending. @param {Detail} instance */
 export function pendingOrder(instance) {
-  const order = instance.pending_change && read(`${pathOf(instance)}/order`).value;
+  const order = instance.pending_change && read(`${instancePath(instance)}/order`).value;
   return order && order.state !== "done" ? order : null;
 }
 
 /** @param {string} name @returns {Record<string, any> | undefined} */
 export const planNamed = (name) =>
-  refusal({ whole: true })
+  whyForbidden({ unscoped: true })
     ? undefined
-    : readSalesPlans().value?.items.find((/** @type {any} */ one) => one.name === name);
+    : readSalesPlans().value?.items.find((/** @type {any} */ plan) => plan.name === name);
 
 /** @param {string} name */
 export const planTitle = (name) => planNamed(name)?.title || name;
 
-/** Each field of a change. A shop repeats all that its order has, so one that asks for nothing new says nothing.
+/** The words for each field of a change. A shop sends its whole order again, so a field with nothing new gives false.
  * @type {Record<string, (value: any, instance: Detail, extras: Record<string, number>) => string | false>} */
 const FIELDS = {
   plan(name, instance) {
@@ -73,6 +73,6 @@ export function cancelChangeDialog(instance, order) {
     ],
     command: () => shellLine(["better-compute", "instances", "pending", "--cancel", instance.instance_id]),
     submit: (key) =>
-      ask(query(`${pathOf(instance)}/order/cancel`, { why: values.why.trim() }), { method: "POST", key }),
+      callApi(withQuery(`${instancePath(instance)}/order/cancel`, { why: values.why.trim() }), { method: "POST", key }),
   });
 }

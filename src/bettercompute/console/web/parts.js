@@ -10,7 +10,7 @@ import { icon } from "./icons.js";
 let title = "";
 
 /** The title of the page that was drawn last. */
-export const takeTitle = () => title;
+export const lastTitle = () => title;
 
 /** The head of a page, whose title also names the browser's tab. `beside` follows the title, such as a badge.
  * @param {any} text
@@ -61,7 +61,7 @@ export const emptyState = (picture, headline, text, action) =>
 
 /** Draw an answer of `read`, or say that it has not come.
  * @param {{value: any, failure: Error | null}} reading @param {(value: any) => any} view */
-export function loaded({ value, failure }, view) {
+export function whenLoaded({ value, failure }, view) {
   if (value !== undefined) return view(value);
   if (failure) return notice("bad", failure.message);
   return h("div", { class: "loading", "aria-busy": "true" }, h("span", { class: "unseen" }, "Loading"));
@@ -90,15 +90,15 @@ export const switcher = (label, options) =>
     options.map(({ name, href, isCurrent }) => h("a", { key: name, href, "aria-current": isCurrent && "true" }, name)),
   );
 
-/** `refusal` says why it cannot be chosen.
- * @typedef {{value: string, name: any, about?: string, detail?: any, price?: any, refusal?: string}} Tile */
+/** `whyDisabled` says why it cannot be chosen.
+ * @typedef {{value: string, name: any, about?: string, detail?: any, price?: any, whyDisabled?: string}} Tile */
 
 /** One choice among tiles, kept in `values[name]`. They are radio buttons, so the arrow keys work.
  * @param {string} label @param {Record<string, any>} values @param {string} name @param {Tile[]} options
  * @param {(value: string) => unknown} [onChosen] */
 export function tiles(label, values, name, options, onChosen) {
   /** @param {Tile} tile */
-  const view = ({ value, name: text, about, detail, price, refusal }) =>
+  const view = ({ value, name: text, about, detail, price, whyDisabled }) =>
     h(
       "label",
       { key: value, class: "tile" },
@@ -106,8 +106,8 @@ export function tiles(label, values, name, options, onChosen) {
         type: "radio",
         name,
         // Tab stops only at a group's checked button, and at none if that is disabled.
-        checked: values[name] === value && !refusal,
-        disabled: Boolean(refusal),
+        checked: values[name] === value && !whyDisabled,
+        disabled: Boolean(whyDisabled),
         onchange: () => {
           values[name] = value;
           onChosen?.(value);
@@ -118,7 +118,7 @@ export function tiles(label, values, name, options, onChosen) {
       about && h("small", { class: "quiet" }, about),
       detail && h("span", { class: "detail" }, detail),
       price && h("span", { class: "price" }, price),
-      refusal && h("span", { class: "refusal" }, refusal),
+      whyDisabled && h("span", { class: "refusal" }, whyDisabled),
     );
   return h("div", { class: "tiles", role: "radiogroup", "aria-label": label }, options.map(view));
 }
@@ -141,7 +141,7 @@ export const inlineCopy = (text) =>
   );
 
 /** How much of a limit is used. @param {string} label @param {number} share from 0 to 1 @param {string} words */
-export const usage = (label, share, words, warningShare = 0.85) =>
+export const usageBar = (label, share, words, warningShare = 0.85) =>
   h(
     "div",
     { class: "usage" },
@@ -153,7 +153,8 @@ export const usage = (label, share, words, warningShare = 0.85) =>
 export const progress = (words, share) =>
   h("div", { class: "notice busy", role: "status" }, h("p", null, words), bar(share, ""));
 
-/** The words beside it say the same, so screen readers skip it. @param {number | undefined} share @param {string} tone */
+/** The words beside it say the same, so screen readers skip it.
+ * @param {number | undefined} share @param {string} tone */
 const bar = (share, tone) =>
   h(
     "div",
@@ -163,7 +164,7 @@ const bar = (share, tone) =>
 
 /** One setting of a list: what it is, what it means, and its button.
  * @param {string} name @param {any} explanation @param {...any} controls */
-export const setting = (name, explanation, ...controls) =>
+export const settingRow = (name, explanation, ...controls) =>
   h(
     "div",
     { key: name, class: "setting" },

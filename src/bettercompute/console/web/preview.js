@@ -1,6 +1,6 @@
 // @ts-check
-/** What a form would do, asked of the API while it is typed. */
-import { ask } from "./api.js";
+/** Ask the API what a form would do, while it is being filled in. The question is the form's body as JSON. */
+import { callApi } from "./api.js";
 import { h } from "./dom.js";
 import { draw } from "./frame.js";
 import { withCode } from "./lists.js";
@@ -12,14 +12,14 @@ export class Preview {
   /** The last answer, which may be to an earlier question. @type {Answer | null} */ value = null;
   /** Why there is none. */ problem = "";
   #body;
-  #answer;
+  #ask;
   #answered = { question: "", version: "" };
   #isAsking = false;
 
   /** @param {() => any} body it throws if a field cannot be read @param {(body: any) => Promise<Answer>} answer */
   constructor(body, answer) {
     this.#body = body;
-    this.#answer = answer;
+    this.#ask = answer;
   }
 
   get #question() {
@@ -43,7 +43,7 @@ export class Preview {
     await new Promise((resolve) => setTimeout(resolve, TYPING_MS));
     const question = this.#question;
     try {
-      [this.value, this.problem] = [await this.#answer(this.#body()), ""];
+      [this.value, this.problem] = [await this.#ask(this.#body()), ""];
     } catch (error) {
       [this.value, this.problem] = [null, /** @type {Error} */ (error).message];
     }
@@ -65,9 +65,9 @@ export class Preview {
 
 /** The dry run of a POST. @param {string} path @param {() => any} body @returns {Preview<any>} */
 export const dryRun = (path, body) =>
-  new Preview(body, (asked) => ask(path, { method: "POST", body: { ...asked, dry_run: true } }));
+  new Preview(body, (request) => callApi(path, { method: "POST", body: { ...request, dry_run: true } }));
 
 /** What a dry run says is lost. @param {string[]} sentences */
-export const losses = (sentences) =>
+export const lossList = (sentences) =>
   sentences.length > 0 &&
-  h("div", null, h("b", null, "What is lost"), h("ul", null, sentences.map((one) => h("li", null, withCode(one)))));
+  h("div", null, h("b", null, "What is lost"), h("ul", null, sentences.map((text) => h("li", null, withCode(text)))));

@@ -1,12 +1,12 @@
 // @ts-check
-/** The picture of racks that fill: a row for each machine, with a cell for each step. It shows no guessed percentage. */
+/** The progress of a rollout of machines, by rack: a row for each machine, with a cell for each step. */
 import { h } from "./dom.js";
 import { quiet } from "./lists.js";
-import { compareNames, machines, standing } from "./machines.js";
+import { compareNames, machines, workflowText } from "./machines.js";
 import { panel } from "./parts.js";
 import { capitalized, number } from "./words.js";
 
-/** @typedef {Parameters<typeof standing>[0] & {name: string, boot_step: string, message: string, wipes: boolean}} Row */
+/** @typedef {Parameters<typeof workflowText>[0] & {name: string, boot_step: string, message: string, wipes: boolean}} Row */
 
 const STEPS = ["prepare", "boot", "wipe", "write", "start"];
 /** The steps that a type never takes. @type {Record<string, string[]>} */
@@ -17,10 +17,10 @@ const ROWS_MAX = 240;
 const BY_URGENCY = ["failed", "running", "waiting"];
 
 /** @param {Row[]} rows */
-export function rackFill(rows) {
+export function rackProgress(rows) {
   const urgency = (/** @type {Row} */ row) => (BY_URGENCY.indexOf(row.state) + 1) || BY_URGENCY.length + 1;
-  const shown = rows.toSorted((a, b) => urgency(a) - urgency(b)).slice(0, ROWS_MAX)
-    .sort((a, b) => compareNames(a.name, b.name));
+  const mostUrgent = rows.toSorted((a, b) => urgency(a) - urgency(b)).slice(0, ROWS_MAX);
+  const shown = mostUrgent.sort((a, b) => compareNames(a.name, b.name));
   const racks = [...Map.groupBy(shown, ({ name }) => rackOf(name))].sort(([a], [b]) => compareNames(a, b));
   return rows.length > 0 && panel(
     "",
@@ -62,13 +62,18 @@ function rowView(row) {
     ? -1
     : STEPS.indexOf(SHOWN_AS[step] ?? step);
   const leftOut = LEFT_OUT[type] ?? (row.wipes || step === "wipe" ? [] : ["wipe"]);
-  /** @param {string} each @param {number} index */
-  const cell = (each, index) => leftOut.includes(each) ? "none" : index < reached ? "done" : index === reached && state;
+  /** @param {string} stepName @param {number} index */
+  const cell = (stepName, index) =>
+    leftOut.includes(stepName) ? "none" : index < reached ? "done" : index === reached && state;
   return h(
     "a",
     { key: name, class: "steps", href: `/console/machines/${name}`, title: message || null },
     h("span", null, name),
-    STEPS.map((each, index) => h("i", { class: cell(each, index) })),
-    h("span", { class: state === "failed" ? "alarm" : state !== "running" && "quiet" }, standing(row, row.boot_step)),
+    STEPS.map((stepName, index) => h("i", { class: cell(stepName, index) })),
+    h(
+      "span",
+      { class: state === "failed" ? "alarm" : state !== "running" && "quiet" },
+      workflowText(row, row.boot_step),
+    ),
   );
 }

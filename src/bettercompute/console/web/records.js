@@ -1,5 +1,6 @@
 // @ts-check
-/** Any record of the protocol, such as an inventory or a result, as facts and tables. New fields need no change here. */
+/** Any record of the protocol, such as an inventory or a result, as facts and tables. New fields need no change
+ * here. */
 import { h } from "./dom.js";
 import { facts, quiet, table } from "./lists.js";
 import { capitalized, number, size } from "./words.js";
@@ -7,25 +8,28 @@ import { capitalized, number, size } from "./words.js";
 const ROWS_MAX = 200;
 
 /** @param {string} name */
-const title = (name) => name.replace(/_bytes$/, "").replaceAll("_", " ");
+const fieldInWords = (name) => name.replace(/_bytes$/, "").replaceAll("_", " ");
 
 /** A field's name as a label. @param {string} name */
 export const titleOf = (name) =>
   capitalized(
-    title(name).replace(/\b(cpu|gpu|nic|pci|numa|bios|bmc|mac|uuid|id|os)(?=s?\b)/g, (word) => word.toUpperCase()),
+    fieldInWords(name).replace(
+      /\b(cpu|gpu|nic|pci|numa|bios|bmc|mac|uuid|id|os)(?=s?\b)/g,
+      (word) => word.toUpperCase(),
+    ),
   );
 
 /** @param {Record<string, any>} record @returns {any} */
 export const recordView = (record) =>
-  facts(Object.fromEntries(Object.entries(record).map(([name, value]) => [titleOf(name), block(name, value)])));
+  facts(Object.fromEntries(Object.entries(record).map(([name, value]) => [titleOf(name), valueView(name, value)])));
 
 /** @param {string} name @param {any} value */
-function block(name, value) {
-  if (!Array.isArray(value)) return value instanceof Object ? recordView(value) : line(name, value);
-  if (!value.length || !value.every((entry) => entry instanceof Object)) return line(name, value);
+function valueView(name, value) {
+  if (!Array.isArray(value)) return value instanceof Object ? recordView(value) : valueText(name, value);
+  if (!value.length || !value.every((entry) => entry instanceof Object)) return valueText(name, value);
   const rows = value.slice(0, ROWS_MAX), names = [...new Set(rows.flatMap(Object.keys))];
   const columns = Object.fromEntries(
-    names.map((one) => [titleOf(one), (/** @type {any} */ row) => line(one, row[one])]),
+    names.map((fieldName) => [titleOf(fieldName), (/** @type {any} */ row) => valueText(fieldName, row[fieldName])]),
   );
   return h(
     "div",
@@ -36,10 +40,12 @@ function block(name, value) {
 }
 
 /** @param {string} name @param {any} value @returns {string} */
-function line(name, value) {
-  if (Array.isArray(value)) return value.map((entry) => line(name, entry)).join("; ");
+function valueText(name, value) {
+  if (Array.isArray(value)) return value.map((entry) => valueText(name, entry)).join("; ");
   if (value instanceof Object) {
-    return Object.entries(value).map(([one, inner]) => `${title(one)} ${line(one, inner)}`).join(", ");
+    return Object.entries(value).map(([fieldName, inner]) =>
+      `${fieldInWords(fieldName)} ${valueText(fieldName, inner)}`
+    ).join(", ");
   }
   return name.endsWith("_bytes") && value > 0 ? size(Number(value)) : String(value ?? "");
 }

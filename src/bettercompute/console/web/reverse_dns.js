@@ -2,7 +2,7 @@
 /** The PTR names of public addresses. */
 import { read } from "./api.js";
 import { h } from "./dom.js";
-import { offer, refusal } from "./frame.js";
+import { buttonIfAllowed, whyForbidden } from "./frame.js";
 import { OPERATOR } from "./instance_dialog.js";
 import { quiet, table } from "./lists.js";
 import { panel } from "./parts.js";
@@ -17,11 +17,11 @@ export const reverseName = ({ name, custom }) =>
 
 /** @param {Record<string, any>} record */
 export const reverseNameButton = (record) =>
-  offer("Reverse DNS…", OPERATOR, () => reverseNameDialog(record, { command }));
+  buttonIfAllowed("Reverse DNS…", OPERATOR, () => reverseNameDialog(record, { command }));
 
 /** Shows nothing if there is no public address. @param {{owner: string}} filter */
 export function reverseNames(filter) {
-  if (refusal({ needs: "viewer", whole: true })) return null;
+  if (whyForbidden({ needs: "viewer", unscoped: true })) return null;
   const { value } = read(`/v1/reverse-dns?${new URLSearchParams(filter)}&limit=${ROWS_MAX}`);
   return value?.items.length > 0 && panel(
     "Reverse DNS",

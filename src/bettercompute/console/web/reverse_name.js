@@ -1,6 +1,6 @@
 // @ts-check
 /** The dialog that sets the PTR name of a public address. */
-import { ask } from "./api.js";
+import { callApi } from "./api.js";
 import { field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { quiet } from "./lists.js";
@@ -24,7 +24,7 @@ export function reverseNameDialog(record, { command } = {}) {
     submit() {
       const { address, name } = typed();
       const path = `/v1/reverse-dns/${encodeURIComponent(address)}`;
-      return ask(path, name ? { method: "PUT", body: { name } } : { method: "DELETE" });
+      return callApi(path, name ? { method: "PUT", body: { name } } : { method: "DELETE" });
     },
   });
 }

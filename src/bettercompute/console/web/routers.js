@@ -1,21 +1,21 @@
 // @ts-check
 /** Routers and reserved IP addresses, for the console and the portal. OpenStack's clients, such as Terraform, create
  * them; the pages list, detach and delete them. */
-import { ask } from "./api.js";
+import { callApi } from "./api.js";
 import { formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { offer } from "./frame.js";
-import { DELETER, wording } from "./instance_dialog.js";
-import { readAll, table } from "./lists.js";
+import { buttonIfAllowed } from "./frame.js";
+import { RIGHT_TO_DELETE, wording } from "./instance_dialog.js";
+import { readAllPages, table } from "./lists.js";
 import { badge, inlineCopy } from "./parts.js";
 
 /** @typedef {Record<string, any>} Values */
 
 const EVERY_MS = 10_000;
 
-/** An empty owner stands for what has none. @param {string} path */
+/** An empty owner selects what belongs to no customer. @param {string} path */
 const readerOf = (path) => (/** @type {string} */ owner) =>
-  readAll(`${path}?${new URLSearchParams({ owner })}`, EVERY_MS);
+  readAllPages(`${path}?${new URLSearchParams({ owner })}`, EVERY_MS);
 
 export const readRouters = readerOf("/v1/routers"), readReserved = readerOf("/v1/reserved-addresses");
 
@@ -24,32 +24,32 @@ const titleOf = ({ title, name }) => title || name;
 
 /** @param {Values} one a router or a reserved address @param {Values[]} networks */
 const networkOf = ({ network_id, network }, networks) =>
-  titleOf(networks.find((one) => one.network_id === network_id) ?? { name: network });
+  titleOf(networks.find((candidate) => candidate.network_id === network_id) ?? { name: network });
 
 /** @param {Values} router */
 export const routerButtons = (router) => [
-  router.network && offer("Detach…", DELETER, () => detachRouterDialog(router)),
-  offer("Delete…", DELETER, () => deleteRouterDialog(router)),
+  router.network && buttonIfAllowed("Detach…", RIGHT_TO_DELETE, () => detachRouterDialog(router)),
+  buttonIfAllowed("Delete…", RIGHT_TO_DELETE, () => deleteRouterDialog(router)),
 ];
 
 /** @param {Values[]} routers @param {Values[]} networks of their customer, for the titles */
 export const routersTable = (routers, networks) =>
   table(routers, "router_id", {
-    Name: (one) => h("b", { class: "anywhere" }, titleOf(one)),
-    Network: (one) =>
-      one.network
+    Name: (router) => h("b", { class: "anywhere" }, titleOf(router)),
+    Network: (router) =>
+      router.network
         ? [
-          h("span", { class: "anywhere" }, networkOf(one, networks)),
-          h("div", { class: "quiet" }, one.ranges.join(", ")),
+          h("span", { class: "anywhere" }, networkOf(router, networks)),
+          h("div", { class: "quiet" }, router.ranges.join(", ")),
         ]
         : badge("plain", "Detached"),
     "Outbound NAT": ({ nat }) => nat ? "Enabled" : "Disabled",
-    "": (one) => h("div", { class: "acts" }, routerButtons(one)),
+    "": (router) => h("div", { class: "acts" }, routerButtons(router)),
   });
 
 /** The API deletes only an address that no instance has. @param {Values} reserved */
 export const deleteReservedButton = (reserved) =>
-  !reserved.instance_id && offer("Delete…", DELETER, () => deleteReservedDialog(reserved));
+  !reserved.instance_id && buttonIfAllowed("Delete…", RIGHT_TO_DELETE, () => deleteReservedDialog(reserved));
 
 /** For an address that an instance has, `holder` draws that instance, and `release` the button that disconnects it.
  * @param {Values[]} reserved @param {Values[]} networks of their customer, for the titles
@@ -57,16 +57,21 @@ export const deleteReservedButton = (reserved) =>
 export const reservedTable = (reserved, networks, { holder, release }) =>
   table(reserved, "reservation_id", {
     "IP address": ({ address, title }) => [inlineCopy(address), h("div", { class: "quiet anywhere" }, title)],
-    Network: (one) => h("span", { class: "anywhere" }, networkOf(one, networks)),
-    "Used by": (one) => one.instance_id ? holder(one) : badge("plain", "Not in use"),
-    "": (one) => h("div", { class: "acts" }, deleteReservedButton(one) || one.instance_id && release?.(one)),
+    Network: (reservation) => h("span", { class: "anywhere" }, networkOf(reservation, networks)),
+    "Used by": (reservation) => reservation.instance_id ? holder(reservation) : badge("plain", "Not in use"),
+    "": (reservation) =>
+      h(
+        "div",
+        { class: "acts" },
+        deleteReservedButton(reservation) || reservation.instance_id && release?.(reservation),
+      ),
   });
 
 /** @param {Values} router */
 const routerPath = ({ router_id }) => `/v1/routers/${router_id}`;
 
 /** @param {Values} router */
-const detach = (router) => ask(routerPath(router), { method: "PATCH", body: { network: "" } });
+const detach = (router) => callApi(routerPath(router), { method: "PATCH", body: { network: "" } });
 
 /** @param {Values} router */
 const lossOf = ({ network, nat }) =>
@@ -100,7 +105,7 @@ const deleteRouterDialog = (router) =>
     ],
     async submit() {
       if (router.network) await detach(router);
-      await ask(routerPath(router), { method: "DELETE" });
+      await callApi(routerPath(router), { method: "DELETE" });
     },
   });
 
@@ -110,5 +115,5 @@ const deleteReservedDialog = ({ reservation_id, address }) =>
     button: "Delete reservation",
     destroys: () => true,
     content: () => h("p", null, `Any ${wording.noun} that joins its network may then get this IP address.`),
-    submit: () => ask(`/v1/reserved-addresses/${reservation_id}`, { method: "DELETE" }),
+    submit: () => callApi(`/v1/reserved-addresses/${reservation_id}`, { method: "DELETE" }),
   });

@@ -1,21 +1,21 @@
 // @ts-check
 /** `Run…`: begin a rollout of a command, a script, sections of the spec, or a version of bcd. It sends the ids of the
  * nodes and no selector, so the nodes that it counts are the nodes that are asked. */
-import { ask } from "./api.js";
-import { attempt, checkbox, choice, field, fields, formDialog } from "./dialog.js";
+import { callApi } from "./api.js";
+import { checkbox, choice, field, fieldRow, formDialog, runAction } from "./dialog.js";
 import { h } from "./dom.js";
 import { fleet, LOCKED } from "./fleet.js";
-import { draw, go, refusal } from "./frame.js";
-import { parsed } from "./inputs.js";
+import { draw, navigate, whyForbidden } from "./frame.js";
+import { parseJson } from "./inputs.js";
 import { quiet, withCode } from "./lists.js";
-import { KINDS, placeOf } from "./run_kinds.js";
-import { commandLine, paceOf, payloadOf, typedOf } from "./run_request.js";
-import { are, counted, listed, named } from "./words.js";
+import { KINDS, sortKeyOf } from "./run_kinds.js";
+import { commandLine, formValuesOf, paceOf, payloadOf } from "./run_request.js";
+import { counted, countWithVerb, listed, nameOrNodeCount } from "./words.js";
 
 /** @typedef {import("./run_request.js").Kind} Kind */
 /** @typedef {import("./run_request.js").Values} Values */
 
-export const CONFIRMED_ABOVE = 100;
+export const UNCONFIRMED_NODES_MAX = 100;
 const FIELDS_SHOWN_MAX = 4;
 // As on the command line: a script should not surprise a node that comes back hours later.
 const SCRIPT_WAITS_MS = 10_000;
@@ -25,21 +25,21 @@ const LABELS = { max_concurrency: "At once", max_failures: "Failures allowed" };
 /** @param {string[]} ids @param {{kind?: string, payload?: Values}} [preset] */
 export const runDialog = (
   ids,
-  { kind = refusal({ login: "user" }) ? "inventory.refresh" : "script.run", payload = {} } = {},
+  { kind = whyForbidden({ login: "user" }) ? "inventory.refresh" : "script.run", payload = {} } = {},
 ) =>
-  attempt(async () => {
-    const [kinds, releases] = await Promise.all([ask("/v1/kinds"), ask("/v1/releases")]);
+  runAction(async () => {
+    const [kinds, releases] = await Promise.all([callApi("/v1/kinds"), callApi("/v1/releases")]);
     const form = new RunForm(ids, kinds, releases.items);
     form.values.what = kind;
-    Object.assign(form.typed, typedOf(payload));
-    formDialog(`Run on ${named(ids)}`, {
+    Object.assign(form.typed, formValuesOf(payload));
+    formDialog(`Run on ${nameOrNodeCount(ids)}`, {
       button: "Run",
       content: () => form.view(),
       command: () => commandLine(form.body()),
       isReady: () => form.isReady,
       submit: async (key) => {
-        const { rollout_id } = await ask("/v1/rollouts", { method: "POST", body: form.body(), key }).catch(relabel);
-        go(`/console/runs/${rollout_id}`);
+        const { rollout_id } = await callApi("/v1/rollouts", { method: "POST", body: form.body(), key }).catch(relabel);
+        navigate(`/console/runs/${rollout_id}`);
       },
     });
   });
@@ -49,7 +49,7 @@ export const countField = (ids, values) =>
   field(`Type ${ids.length} to confirm`, values, "count", { inputmode: "numeric" });
 
 /** @param {string[]} ids @param {Values} values */
-export const isCounted = (ids, values) => Number(values.count.replace(",", "")) === ids.length;
+export const isCountConfirmed = (ids, values) => Number(values.count.replace(",", "")) === ids.length;
 
 /** The API begins a refusal with its own name of the field. Use the form's. @param {Error} failure */
 function relabel(failure) {
@@ -70,7 +70,7 @@ class RunForm {
   /** @param {string[]} ids @param {Kind[]} kinds @param {{version: string}[]} releases */
   constructor(ids, kinds, releases) {
     this.ids = ids;
-    this.kinds = kinds.toSorted((a, b) => placeOf(a.kind) - placeOf(b.kind));
+    this.kinds = kinds.toSorted((a, b) => sortKeyOf(a.kind) - sortKeyOf(b.kind));
     this.versions = [...new Set(releases.map(({ version }) => version))];
     const pace = ids.length > 1 ? { max_concurrency: "10%", max_failures: "0", canary: "1" } : {};
     /** @type {Values} */ this.values = { ...pace, version: this.versions[0], count: "" };
@@ -81,7 +81,7 @@ class RunForm {
     return this.kinds.find(({ kind }) => kind === this.values.what);
   }
 
-  /** A script stays when its account is changed. */
+  /** The fields of the chosen kind. All kinds of script share theirs, so the text stays when the account changes. */
   get typed() {
     return this.payloads[this.values.what.replace(/^script\..*/, "script")] ??= {};
   }
@@ -93,14 +93,15 @@ class RunForm {
   }
 
   get #approversNeeded() {
-    return this.values.unbatched ? 0 : this.#approvers[this.values.what] ?? 0;
+    const skipsApproval = this.values.unbatched;
+    return skipsApproval ? 0 : this.#approvers[this.values.what] ?? 0;
   }
 
   get #needsCount() {
-    return this.kind?.destructive || this.ids.length > CONFIRMED_ABOVE;
+    return this.kind?.destructive || this.ids.length > UNCONFIRMED_NODES_MAX;
   }
 
-  get #leavesOutAway() {
+  get #skipsOfflineNodes() {
     const { what, not_after, not_before, window } = this.values;
     return what.startsWith("script.") && !(not_after || not_before || window || this.#approversNeeded);
   }
@@ -111,7 +112,7 @@ class RunForm {
   }
 
   get isReady() {
-    return !this.#isPreviewing && (!this.#needsCount || isCounted(this.ids, this.values));
+    return !this.#isPreviewing && (!this.#needsCount || isCountConfirmed(this.ids, this.values));
   }
 
   /** Throws if a field cannot be read. */
@@ -123,7 +124,7 @@ class RunForm {
         ...common,
         timeout_ms: undefined,
         not_before_ms: undefined,
-        sections: parsed("The spec", values.sections),
+        sections: parseJson("The spec", values.sections),
       };
     }
     return {
@@ -133,7 +134,7 @@ class RunForm {
       unbatched: this.#approvers[kind.kind] > 0 && values.unbatched,
       ...(this.#affected[kind.kind] && values.skip_occupied && { skip_occupied: true }),
       ...(this.#drains && { drain: true }),
-      ...(this.#leavesOutAway && { not_after_ms: SCRIPT_WAITS_MS }),
+      ...(this.#skipsOfflineNodes && { not_after_ms: SCRIPT_WAITS_MS }),
     };
   }
 
@@ -143,8 +144,8 @@ class RunForm {
     return [
       ids.length > 1 && quiet(listed(ids)),
       choice("What", values, "what", this.#options()),
-      h("div", { key: values.what, class: "part" }, quiet(withCode(KINDS[values.what]?.[1] ?? "")), this.#work()),
-      ids.length > 1 && fields(
+      h("div", { key: values.what, class: "part" }, quiet(withCode(KINDS[values.what]?.[1] ?? "")), this.#kindFields()),
+      ids.length > 1 && fieldRow(
         field(LABELS.max_concurrency, values, "max_concurrency", { required: true, placeholder: "5 or 10%" }),
         field(LABELS.max_failures, values, "max_failures", { placeholder: "0" }),
         field("Canaries first", values, "canary", { placeholder: "1, 5% or ring=0" }),
@@ -166,7 +167,7 @@ class RunForm {
     const hasRelease = this.versions.length > 0;
     return [
       ...this.kinds.map(({ kind, login }) => {
-        const disabled = refusal({ login }) !== "", note = disabled ? `needs the login ${login}` : kind;
+        const disabled = whyForbidden({ login }) !== "", note = disabled ? `needs the login ${login}` : kind;
         return { value: kind, text: `${KINDS[kind]?.[0] ?? kind} (${note})`, disabled };
       }),
       { value: "spec", text: KINDS.spec[0] },
@@ -178,7 +179,7 @@ class RunForm {
     ];
   }
 
-  #work() {
+  #kindFields() {
     const { kind, values } = this, typed = this.typed;
     if (values.what === "upgrade") return choice("Version", values, "version", this.versions);
     if (!kind) {
@@ -186,7 +187,7 @@ class RunForm {
     }
     const hasScript = kind.fields.some(({ name }) => name === "script");
     const others = kind.fields.filter(({ name }) => !hasScript || !["script", "user"].includes(name));
-    const controls = fields(others.map(({ name, type, takes, choices }) => {
+    const controls = fieldRow(others.map(({ name, type, takes, choices }) => {
       if (type === "boolean") return checkbox(name, typed, name);
       if (choices.length) return choice(name, typed, name, ["", ...choices]);
       return field(name, typed, name, {
@@ -209,12 +210,12 @@ class RunForm {
     return h(
       "div",
       { class: "part" },
-      fields(
+      fieldRow(
         !isSpec && field("Not before", values, "not_before", { placeholder: "from now, e.g. 8h" }),
         field("Not after", values, "not_after", { placeholder: "from now, e.g. 24h" }),
         !isSpec && field("Timeout on a node", values, "timeout", { placeholder: "e.g. 10m" }),
       ),
-      fields(
+      fieldRow(
         field("Window", values, "window", { placeholder: "Mon-Fri 22:00-05:00 Europe/Berlin" }),
         field("Reason", values, "why"),
       ),
@@ -224,12 +225,12 @@ class RunForm {
   #notes() {
     const nodes = this.ids.flatMap((id) => fleet.nodes.get(id) ?? []);
     const locked = nodes.filter(({ flags }) => flags & LOCKED).length;
-    const away = nodes.filter(({ flags, state }) => !(flags & LOCKED) && state !== "connected").length;
+    const offline = nodes.filter(({ flags, state }) => !(flags & LOCKED) && state !== "connected").length;
     const affected = this.#affected[this.values.what];
-    const fate = this.#leavesOutAway ? "will be left out" : "will wait";
+    const fate = this.#skipsOfflineNodes ? "will be left out" : "will wait";
     const text = [
-      locked && `${are(locked)} locked and ${fate}.`,
-      away && `${are(away)} offline and ${fate}.`,
+      locked && `${countWithVerb(locked)} locked and ${fate}.`,
+      offline && `${countWithVerb(offline)} offline and ${fate}.`,
       this.#approversNeeded && `${counted(this.#approversNeeded, "approver")} must agree.`,
       affected &&
       `This ${this.values.skip_occupied ? "skips" : this.#drains ? "first migrates" : "affects"} ${affected}.`,
@@ -237,14 +238,15 @@ class RunForm {
     return text && h("p", null, h("b", null, text));
   }
 
-  /** Ask for the approvers and the customers. The API answers only for a valid payload, so try again as that changes. */
+  /** Ask for the approvers and the customers. The API answers only for a valid payload, so try again as that
+   * changes. */
   async #preview() {
     const { kind } = this, form = JSON.stringify([kind?.kind, this.typed]);
     if (!kind || kind.kind in this.#approvers || this.#isPreviewing || form === this.#previewed) return;
     [this.#isPreviewing, this.#previewed] = [true, form];
     try {
       const body = { kind: kind.kind, payload: this.#payload(kind), nodes: this.ids };
-      const { approvals_required, affects } = await ask("/v1/commands/preview", { method: "POST", body });
+      const { approvals_required, affects } = await callApi("/v1/commands/preview", { method: "POST", body });
       [this.#approvers[kind.kind], this.#affected[kind.kind]] = [approvals_required, affects];
     } catch {
       // The form may be half filled. `Run` reports what is wrong with it then.

@@ -21,5 +21,6 @@ export const KINDS = {
   upgrade: ["Upgrade bcd", "Installs another release of the daemon, and goes back if that does not connect."],
 };
 
-/** Kinds that this page does not know come last. @param {string} kind */
-export const placeOf = (kind) => Object.keys(KINDS).indexOf(kind) >>> 0;
+/** The sort key of a kind. `>>> 0` turns the -1 of an unknown kind into a large number, so it comes last.
+ * @param {string} kind */
+export const sortKeyOf = (kind) => Object.keys(KINDS).indexOf(kind) >>> 0;

@@ -8,7 +8,7 @@ const NUMBERED = /^([^.]*?)(\d{1,15})([^\d.]*(?:\..*)?)$/;
 
 /** "node-[1-3]", or their number if that is too long or not all are known.
  * @param {string[]} names @param {number} total */
-export function where(names, total, noun = "node") {
+export function nodesInBrief(names, total, noun = "node") {
   const text = names.length === total ? folded(names) : "";
   return text && (total === 1 || text.length <= CHARACTERS_MAX) ? text : counted(total, noun);
 }

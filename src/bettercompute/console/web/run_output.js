@@ -1,34 +1,35 @@
 // @ts-check
 /** What a command wrote, as a terminal would show it, and its download. */
 import { Failure, session } from "./api.js";
-import { attempt, formDialog } from "./dialog.js";
+import { formDialog, runAction } from "./dialog.js";
 import { h } from "./dom.js";
 import { withCode } from "./lists.js";
-import { screenOf } from "./terminal_text.js";
+import { renderTerminal } from "./terminal_text.js";
 import { size } from "./words.js";
 
-/** What was made of a result or a page of pieces. A view is drawn every second. @type {WeakMap<object, any>} */
-const drawn = new WeakMap();
+/** The rendered output of each result or page of chunks, because a view is drawn every second.
+ * @type {WeakMap<object, any>} */
+const rendered = new WeakMap();
 
-/** Text from pieces in base64, with a line where bytes were dropped. @param {[string | undefined, number][]} pieces */
-function decoded(pieces) {
-  const bytes = pieces.map(([data = "", dropped], index) =>
+/** Text from pieces in base64, with a line where bytes were dropped. @param {[string | undefined, number][]} chunks */
+function decoded(chunks) {
+  const bytes = chunks.map(([data = "", dropped], index) =>
     (dropped > 0 ? `${index ? "\n" : ""}[${size(dropped)} left out]\n` : "") + atob(data)
   ).join("");
-  return new TextDecoder().decode(Uint8Array.from(bytes, (one) => one.charCodeAt(0)));
+  return new TextDecoder().decode(Uint8Array.from(bytes, (char) => char.charCodeAt(0)));
 }
 
-/** @param {object} source @param {() => [string | undefined, number][]} pieces */
-function screen(source, pieces) {
-  if (!drawn.has(source)) {
-    drawn.set(source, screenOf(decoded(pieces())).map(({ text, style }) => h("span", { style }, text)));
+/** @param {object} source @param {() => [string | undefined, number][]} chunks */
+function outputView(source, chunks) {
+  if (!rendered.has(source)) {
+    rendered.set(source, renderTerminal(decoded(chunks())).map(({ text, style }) => h("span", { style }, text)));
   }
-  return h("pre", { class: "output", tabindex: 0 }, h("samp", null, drawn.get(source)));
+  return h("pre", { class: "output", tabindex: 0 }, h("samp", null, rendered.get(source)));
 }
 
-/** The output of a command so far. @param {any[]} pieces */
-export const liveOutput = (pieces) =>
-  pieces.length > 0 && screen(pieces, () => pieces.map((piece) => [piece.data_base64, piece.dropped_bytes]));
+/** The output of a command so far. @param {any[]} chunks */
+export const liveOutput = (chunks) =>
+  chunks.length > 0 && outputView(chunks, () => chunks.map((chunk) => [chunk.data_base64, chunk.dropped_bytes]));
 
 /** Each stream to which a script that has ended wrote, or null. @param {any} command */
 export function scriptOutput(command) {
@@ -42,9 +43,9 @@ export function scriptOutput(command) {
         "figcaption",
         { class: "acts" },
         name,
-        h("button", { type: "button", onclick: () => attempt(() => download(command, name)) }, "Download"),
+        h("button", { type: "button", onclick: () => runAction(() => download(command, name)) }, "Download"),
       ),
-      screen(stream, () => [[stream.data, Number(stream.dropped_bytes)]]),
+      outputView(stream, () => [[stream.data, Number(stream.dropped_bytes)]]),
     );
   });
 }

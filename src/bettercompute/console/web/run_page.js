@@ -1,19 +1,40 @@
 // @ts-check
 /** One run: how far it is, what it waits for, which nodes failed and why, and what they wrote. */
-import { ask, read } from "./api.js";
+import { callApi, read } from "./api.js";
 import { commandLog, firstCommand, payloadView } from "./commands.js";
-import { attempt, checkbox, field, fields, formDialog } from "./dialog.js";
+import { checkbox, field, fieldRow, formDialog, runAction } from "./dialog.js";
 import { h } from "./dom.js";
 import { showSelection } from "./fleet_table.js";
-import { act, address, asked } from "./frame.js";
-import { facts, mark, missing, nodeLinks, pages, query, quiet, table, time, withCode } from "./lists.js";
+import { guardedButton, urlParam, urlWith } from "./frame.js";
+import {
+  facts,
+  loadingOrError,
+  nodeLinks,
+  pagedList,
+  quiet,
+  stateDot,
+  table,
+  time,
+  withCode,
+  withQuery,
+} from "./lists.js";
 import { ACTIONS, machineLink, machines } from "./machines.js";
 import { pageHead, panel } from "./parts.js";
-import { rackFill } from "./rack_fill.js";
+import { rackProgress } from "./rack_fill.js";
 import { runDialog } from "./run_dialog.js";
 import { scriptOutput } from "./run_output.js";
 import { paceOf } from "./run_request.js";
-import { bar, ofBatch, ofRollout, OPEN, pace, runBadge, tally, total, what } from "./runs.js";
+import {
+  countsText,
+  nodeCount,
+  OPEN_STATES,
+  paceText,
+  progressBar,
+  runBadge,
+  runOfBatch,
+  runOfRollout,
+  runTitle,
+} from "./runs.js";
 import { clock, counted, number } from "./words.js";
 
 /** @typedef {import("./runs.js").Run} Run */
@@ -27,29 +48,32 @@ const BY_URGENCY = ["failed", "running", "waiting", "cancelled", "skipped", "suc
 export function runPage(id) {
   const reading = read(`/v1/rollouts/${id}`, EVERY_MS);
   if (reading.value) return rolloutView(reading.value);
-  return reading.failure?.status === 404 ? batchView(id) : [pageHead("Run", { back: BACK }), missing(reading)];
+  // A run that is no rollout is a plain batch.
+  return reading.failure?.status === 404 ? batchView(id) : [pageHead("Run", { back: BACK }), loadingOrError(reading)];
 }
 
 /** All nodes of a run, counted by reason and by output. A large run is read less often. @param {Run} run */
 function groupsOf(run) {
-  const path = query(`/v1/batches/${run.id}/groups`, { limit: asked("outputs") });
-  return read(path, Math.max(EVERY_MS, total(run) / NODES_PER_MS)).value;
+  const path = withQuery(`/v1/batches/${run.id}/groups`, { limit: urlParam("outputs") });
+  return read(path, Math.max(EVERY_MS, nodeCount(run) / NODES_PER_MS)).value;
 }
 
 /** @param {any} rollout */
 function rolloutView(rollout) {
-  const run = ofRollout(rollout), path = `/v1/rollouts/${run.id}`, isOpen = OPEN.has(run.state), groups = groupsOf(run);
+  const run = runOfRollout(rollout), path = `/v1/rollouts/${run.id}`;
+  const isOpen = OPEN_STATES.has(run.state), groups = groupsOf(run);
   const command = rollout.type === "command" && firstCommand(run.id), right = rightFor(rollout.kind);
   const isOfMachines = Object.hasOwn(ACTIONS, rollout.type);
-  const pause = () => attempt(() => ask(`${path}/pause`, { method: "POST" }));
+  const pause = () => runAction(() => callApi(`${path}/pause`, { method: "POST" }));
   return [
     head(
       run,
       groups,
-      standingOf(rollout),
+      timingText(rollout),
       run.state === "running"
-        ? act("Pause", { needs: "operator" }, pause)
-        : (isOpen || run.state === "failed" && !command) && act("Resume…", right, () => resumeDialog(rollout)),
+        ? guardedButton("Pause", { needs: "operator" }, pause)
+        : (isOpen || run.state === "failed" && !command) &&
+          guardedButton("Resume…", right, () => resumeDialog(rollout)),
       isOpen && cancelButton(path, "No more nodes start, and it cannot be resumed. Running commands continue."),
       againButtons(run, command),
     ),
@@ -57,7 +81,7 @@ function rolloutView(rollout) {
       run,
       run.state === "running" ? ["Next step: ", nextStep(rollout, groups?.reasons ?? [])] : withCode(rollout.message),
       facts({
-        Pace: run.counts.total > 1 && pace(rollout),
+        Pace: run.counts.total > 1 && paceText(rollout),
         Window: rollout.window,
         "Offline after the change": rollout.offline_after_change?.length > 0 && nodeLinks(rollout.offline_after_change),
         "Next step keeps failing": rollout.step_error,
@@ -68,25 +92,25 @@ function rolloutView(rollout) {
       }),
       payloadView(command),
     ),
-    isOfMachines && racks(rollout),
-    reasons(run, groups?.reasons ?? [], isOfMachines ? machineLink : undefined),
-    rollout.type !== "spec" && !isOfMachines && results(run, groups),
+    isOfMachines && racksView(rollout),
+    reasonsPanel(run, groups?.reasons ?? [], isOfMachines ? machineLink : undefined),
+    rollout.type !== "spec" && !isOfMachines && resultsPanel(run, groups),
   ];
 }
 
 /** @param {any} rollout */
-function racks({ rollout_id, type, nodes: counts }) {
+function racksView({ rollout_id, type, nodes: counts }) {
   machines.watch();
   const nodes = BY_URGENCY.filter((state) => counts[state]).flatMap((state) =>
-    read(query(`/v1/rollouts/${rollout_id}/nodes`, { state, limit: NODES_READ }), EVERY_MS).value?.items ?? []
+    read(withQuery(`/v1/rollouts/${rollout_id}/nodes`, { state, limit: NODES_READ }), EVERY_MS).value?.items ?? []
   );
-  return rackFill(nodes.map((one) => {
-    const workflow = machines.items.get(one.node_id)?.workflow;
+  return rackProgress(nodes.map((node) => {
+    const workflow = machines.items.get(node.node_id)?.workflow;
     return {
-      ...one,
+      ...node,
       type,
-      name: one.node_id,
-      step_started_at: workflow?.step === one.step ? workflow?.step_started_at : null,
+      name: node.node_id,
+      step_started_at: workflow?.step === node.step ? workflow?.step_started_at : null,
     };
   }));
 }
@@ -94,10 +118,10 @@ function racks({ rollout_id, type, nodes: counts }) {
 /** A run that asked all its nodes at once. @param {string} id */
 function batchView(id) {
   const reading = read(`/v1/batches/${id}`), command = reading.value && firstCommand(reading.value.batch_id);
-  if (!command) return [pageHead("Run", { back: BACK }), missing(reading)];
+  if (!command) return [pageHead("Run", { back: BACK }), loadingOrError(reading)];
   /** @type {{state: string}[]} */ const items = reading.value.items;
   const states = Map.groupBy(items, ({ state }) => state);
-  const run = ofBatch({
+  const run = runOfBatch({
     ...command,
     counts: Object.fromEntries([...states].map(([state, { length }]) => [state, length])),
   });
@@ -107,19 +131,19 @@ function batchView(id) {
       run,
       groups,
       `at ${clock(run.at)}`,
-      OPEN.has(run.state) &&
+      OPEN_STATES.has(run.state) &&
         cancelButton(`/v1/batches/${run.id}`, "Waiting commands are cancelled, and running ones are asked to stop."),
       againButtons(run, command),
     ),
     progress(run, "", facts({ ID: h("code", null, run.id) }), payloadView(command)),
-    reasons(run, groups?.reasons ?? []),
-    results(run, groups),
+    reasonsPanel(run, groups?.reasons ?? []),
+    resultsPanel(run, groups),
   ];
 }
 
 /** @param {Run} run @param {any} groups @param {string} standing @param {...any} actions */
 const head = (run, groups, standing, ...actions) =>
-  pageHead(what({ ...run, program: groups?.program, first_nodes: groups?.first_nodes }), {
+  pageHead(runTitle({ ...run, program: groups?.program, first_nodes: groups?.first_nodes }), {
     back: BACK,
     beside: runBadge(run.state),
     lead: `Started by ${run.by}, ${standing}`,
@@ -127,15 +151,23 @@ const head = (run, groups, standing, ...actions) =>
   });
 
 /** @param {any} rollout */
-function standingOf({ state, not_before, waits_for, created_at, changed_at, ended_at }) {
-  if (state !== "running") return `${state} ${OPEN.has(state) ? "since" : "at"} ${clock(ended_at ?? changed_at)}`;
+function timingText({ state, not_before, waits_for, created_at, changed_at, ended_at }) {
+  if (state !== "running") {
+    return `${state} ${OPEN_STATES.has(state) ? "since" : "at"} ${clock(ended_at ?? changed_at)}`;
+  }
   const isEarly = waits_for === "not-before" || !waits_for && Date.parse(not_before) > Date.now();
   return isEarly ? `begins at ${clock(not_before)}` : `running since ${clock(not_before ?? created_at)}`;
 }
 
 /** @param {Run} run @param {any} note @param {...any} details */
 const progress = (run, note, ...details) =>
-  panel("Progress", {}, bar(run), h("div", { class: "apart" }, h("b", null, tally(run)), quiet(note)), details);
+  panel(
+    "Progress",
+    {},
+    progressBar(run),
+    h("div", { class: "apart" }, h("b", null, countsText(run)), quiet(note)),
+    details,
+  );
 
 /** @param {any} rollout @param {Group[]} reasons */
 function nextStep({ waits_for, waits_until, approvals_required, nodes }, reasons) {
@@ -159,7 +191,7 @@ function nextStep({ waits_for, waits_until, approvals_required, nodes }, reasons
 }
 
 /** @param {Run} run @param {Record<string, string>} which @returns {Promise<string[]>} */
-const nodesOf = async ({ id }, which) => (await ask(query(`/v1/batches/${id}/nodes`, which))).nodes;
+const nodesOf = async ({ id }, which) => (await callApi(withQuery(`/v1/batches/${id}/nodes`, which))).nodes;
 
 /** @param {Group} group @param {typeof machineLink} [link] */
 const members = ({ first_nodes, count }, link) => [
@@ -172,7 +204,7 @@ const selectButton = (run, { group }) =>
   h("button", {
     type: "button",
     onclick: () =>
-      attempt(async () => {
+      runAction(async () => {
         const ids = await nodesOf(run, { group });
         if (!ids.length) throw new Error("No node is in this group any more.");
         showSelection(ids);
@@ -181,7 +213,7 @@ const selectButton = (run, { group }) =>
 
 /** The nodes, grouped by state and reason. @param {Run} run @param {Group[]} groups
  * @param {typeof machineLink} [link] */
-const reasons = (run, groups, link) =>
+const reasonsPanel = (run, groups, link) =>
   groups.length > 0 && panel(
     link ? "Machines" : "Nodes",
     {},
@@ -198,7 +230,7 @@ const reasons = (run, groups, link) =>
   );
 
 /** Equal outputs are shown once. @param {Run} run @param {any} groups */
-function results(run, { outputs = [], more_outputs = 0, not_compared = 0 } = {}) {
+function resultsPanel(run, { outputs = [], more_outputs = 0, not_compared = 0 } = {}) {
   const limit = Math.min(OUTPUTS_MAX, 5 * outputs.length);
   return panel(
     "Results",
@@ -206,10 +238,10 @@ function results(run, { outputs = [], more_outputs = 0, not_compared = 0 } = {})
     outputs.map((/** @type {Group} */ group) => output(run, group)),
     more_outputs > 0 && quiet(
       `${counted(more_outputs, "further output")} ${more_outputs === 1 ? "is" : "are"} not shown. `,
-      limit > outputs.length && h("a", { class: "link", href: address({ outputs: limit }) }, "Show more"),
+      limit > outputs.length && h("a", { class: "link", href: urlWith({ outputs: limit }) }, "Show more"),
     ),
     not_compared > 0 && quiet(`Comparing the output of ${counted(not_compared, "further node")}…`),
-    pages(
+    pagedList(
       `/v1/commands?batch_id=${run.id}`,
       "No node has started yet.",
       (commands) => commandLog(commands, ({ node_id }) => node_id),
@@ -226,37 +258,41 @@ function output(run, group) {
     h(
       "div",
       { class: "acts" },
-      h("p", null, mark(group.state), members(group), code && h("span", { class: "quiet" }, `, exit code ${code}`)),
+      h("p", null, stateDot(group.state), members(group), code && h("span", { class: "quiet" }, `, exit code ${code}`)),
       selectButton(run, group),
     ),
-    reading.value ? scriptOutput(reading.value) ?? quiet("No output.") : missing(reading),
+    reading.value ? scriptOutput(reading.value) ?? quiet("No output.") : loadingOrError(reading),
   );
 }
 
 /** @param {string} kind @returns {import("./run_request.js").Kind | undefined} */
-const offered = (kind) => read("/v1/kinds", 60_000).value?.find((/** @type {any} */ one) => one.kind === kind);
+const offeredKind = (kind) => read("/v1/kinds", 60_000).value?.find((/** @type {any} */ entry) => entry.kind === kind);
 
 /** @param {string} kind */
-const rightFor = (kind) => ({ needs: "operator", login: offered(kind)?.login });
+const rightFor = (kind) => ({ needs: "operator", login: offeredKind(kind)?.login });
 
 /** @param {string} path @param {string} effect */
 const cancelButton = (path, effect) =>
-  act("Cancel…", { needs: "operator" }, () =>
+  guardedButton("Cancel…", { needs: "operator" }, () =>
     formDialog("Cancel this run", {
       button: "Cancel the run",
       content: () => h("p", null, effect),
-      submit: () => ask(`${path}/cancel`, { method: "POST", body: {} }),
+      submit: () => callApi(`${path}/cancel`, { method: "POST", body: {} }),
     }));
 
 /** Only for what `Run…` offers: the commands of upgrades and backups are not begun there.
  * @param {Run} run @param {any} command */
 function againButtons(run, command) {
-  if (!command || !offered(command.kind)) return null;
+  if (!command || !offeredKind(command.kind)) return null;
   const again = (/** @type {string} */ name, /** @type {string} */ state) =>
-    act(name, rightFor(command.kind), () => attempt(async () => runDialog(await nodesOf(run, { state }), command)));
+    guardedButton(
+      name,
+      rightFor(command.kind),
+      () => runAction(async () => runDialog(await nodesOf(run, { state }), command)),
+    );
   return [
     run.counts.failed > 0 && again("Run on those that failed…", "failed"),
-    !OPEN.has(run.state) && again("Run again…", ""),
+    !OPEN_STATES.has(run.state) && again("Run again…", ""),
   ];
 }
 
@@ -266,7 +302,7 @@ function resumeDialog({ rollout_id, state, nodes, max_concurrency, max_failures,
   formDialog("Resume this run", {
     button: "Resume",
     content: () => [
-      fields(
+      fieldRow(
         field("At once", values, "max_concurrency"),
         field(pace_binding ? "Failures allowed" : "Further failures allowed", values, "max_failures"),
       ),
@@ -275,7 +311,7 @@ function resumeDialog({ rollout_id, state, nodes, max_concurrency, max_failures,
         : nodes.failed > 0 && checkbox(`Retry the ${counted(nodes.failed, "failed node")}`, values, "retry"),
     ],
     submit: () =>
-      ask(`/v1/rollouts/${rollout_id}/resume`, {
+      callApi(`/v1/rollouts/${rollout_id}/resume`, {
         method: "POST",
         body: { ...paceOf(values), retry_failed: values.retry },
       }),

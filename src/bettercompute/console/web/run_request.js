@@ -1,7 +1,7 @@
 // @ts-check
 /** What the form of a run means: the body for `/v1/rollouts`, and the command line that does the same. */
-import { duration_ms, parsed } from "./inputs.js";
-import { lasting } from "./words.js";
+import { parseDuration_ms, parseJson } from "./inputs.js";
+import { durationText } from "./words.js";
 
 /** @typedef {{name: string, type: string, takes: string, choices: string[]}} Field */
 /** @typedef {{kind: string, destructive: boolean, login: string, fields: Field[]}} Kind */
@@ -15,18 +15,18 @@ const NODES_PER_ARGUMENT = 400;
 /** The payload from the fields that were filled in. @param {Kind} kind @param {Values} typed */
 export const payloadOf = (kind, typed) =>
   Object.fromEntries(
-    kind.fields.filter(({ name }) => typed[name]).map((one) => [one.name, valueOf(one, typed[one.name])]),
+    kind.fields.filter(({ name }) => typed[name]).map((field) => [field.name, valueOf(field, typed[field.name])]),
   );
 
 /** @param {Field} field @param {string} text */
 function valueOf({ name, type }, text) {
-  if (type === "json" || type === "list" && text.trim().startsWith("[")) return parsed(name, text);
+  if (type === "json" || type === "list" && text.trim().startsWith("[")) return parseJson(name, text);
   if (type === "list") return text.split(",").map((entry) => entry.trim()).filter(Boolean);
   return type === "number" && Number.isSafeInteger(Number(text)) ? Number(text) : text;
 }
 
 /** The reverse of `payloadOf`. @param {Values} payload */
-export const typedOf = (payload) =>
+export const formValuesOf = (payload) =>
   Object.fromEntries(
     Object.entries(payload).map(([name, value]) => [name, typeof value === "object" ? JSON.stringify(value) : value]),
   );
@@ -35,7 +35,7 @@ export const typedOf = (payload) =>
 export const paceOf = (typed) =>
   Object.fromEntries([
     ...TEXTS.map((name) => [name, typed[name]?.trim().replace(/\s+%$/, "%")]),
-    ...DURATIONS.map((name) => [`${name}_ms`, duration_ms(typed[name])]),
+    ...DURATIONS.map((name) => [`${name}_ms`, parseDuration_ms(typed[name])]),
   ].filter(([, value]) => value));
 
 /** Words as a shell reads them. @param {string[]} words */
@@ -66,7 +66,7 @@ export function commandLine(body) {
   }
   const option = (/** @type {string} */ name) => `--${name.replace("_", "-")}`;
   for (const name of TEXTS) if (body[name]) words.push(option(name), body[name]);
-  for (const name of DURATIONS) if (body[`${name}_ms`]) words.push(option(name), lasting(body[`${name}_ms`]));
+  for (const name of DURATIONS) if (body[`${name}_ms`]) words.push(option(name), durationText(body[`${name}_ms`]));
   if (body.unbatched) words.push("--unbatched");
   if (body.skip_occupied) words.push("--skip-occupied");
   if (body.drain) words.push("--drain");

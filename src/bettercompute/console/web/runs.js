@@ -3,12 +3,12 @@
 import { h } from "./dom.js";
 import { stateBadge } from "./lists.js";
 import { badge } from "./parts.js";
-import { where } from "./run_names.js";
-import { counted, lasting, number } from "./words.js";
+import { nodesInBrief } from "./run_names.js";
+import { counted, durationText, number } from "./words.js";
 
 /** @typedef {{id: string, title: string, by: string, at: string, state: string, counts: Record<string, number>, why?: string, waits_for?: string, noun?: string, program?: string, first_nodes?: string[]}} Run */
 
-export const OPEN = new Set(["running", "paused", "halted"]);
+export const OPEN_STATES = new Set(["running", "paused", "halted"]);
 /** The states of a node in a run, in the order of the bar. @type {Record<string, string>} */
 export const STATES = {
   succeeded: "succeeded",
@@ -19,7 +19,7 @@ export const STATES = {
   waiting: "waiting",
 };
 /** @type {Record<string, string>} */
-const OF_COMMANDS = {
+const NODE_STATES_BY_COMMAND_STATE = {
   pending: "waiting",
   dispatched: "running",
   acked: "running",
@@ -28,13 +28,13 @@ const OF_COMMANDS = {
 };
 
 /** One of `STATES`. @param {string} state of a command */
-export const nodeState = (state) => OF_COMMANDS[state] ?? state;
+export const nodeState = (state) => NODE_STATES_BY_COMMAND_STATE[state] ?? state;
 
-/** A running VM is well, but a running run has yet to show that. @param {string} state */
+/** `stateBadge` shows "running" in green, as for a VM. A running run has not succeeded yet. @param {string} state */
 export const runBadge = (state) => state === "running" ? badge("busy", "Running") : stateBadge(state);
 
 /** @param {any} rollout @returns {Run} */
-export function ofRollout(
+export function runOfRollout(
   {
     rollout_id,
     type,
@@ -77,12 +77,12 @@ export function ofRollout(
 }
 
 /** @param {any} batch @returns {Run} */
-export function ofBatch(batch) {
+export function runOfBatch(batch) {
   const counts = Object.fromEntries(Object.keys(STATES).map((state) => [state, 0]));
   for (const [state, count] of Object.entries(batch.counts)) counts[nodeState(state)] += count;
   const state = counts.waiting
     ? "running"
-    : ["running", "failed", "cancelled"].find((one) => counts[one]) ?? "succeeded";
+    : ["running", "failed", "cancelled"].find((candidate) => counts[candidate]) ?? "succeeded";
   const { program, first_nodes } = batch;
   return {
     id: batch.batch_id,
@@ -97,35 +97,35 @@ export function ofBatch(batch) {
 }
 
 /** @param {Run} run */
-export const total = ({ counts }) => Object.keys(STATES).reduce((sum, state) => sum + (counts[state] ?? 0), 0);
+export const nodeCount = ({ counts }) => Object.keys(STATES).reduce((sum, state) => sum + (counts[state] ?? 0), 0);
 
 /** "`uname -r` on node-[1-3]". @param {Run} run */
-export const what = (run) => [
+export const runTitle = (run) => [
   run.program ? h("code", null, run.program) : run.title,
   run.program && run.title === "script.root" && " as root",
-  !!run.first_nodes?.length && ` on ${where(run.first_nodes, total(run), run.noun)}`,
+  !!run.first_nodes?.length && ` on ${nodesInBrief(run.first_nodes, nodeCount(run), run.noun)}`,
 ];
 
 /** @param {Run} run */
-export const tally = ({ counts }) =>
+export const countsText = ({ counts }) =>
   Object.entries(STATES).filter(([state]) => counts[state]).map(([state, words]) => `${number(counts[state])} ${words}`)
     .join(" · ");
 
 /** @param {any} limits of a rollout */
-export const pace = ({ max_concurrency, max_failures, canaries, soak_ms, pause_ms, watch_ms }) =>
+export const paceText = ({ max_concurrency, max_failures, canaries, soak_ms, pause_ms, watch_ms }) =>
   [
     `${number(max_concurrency)} at once`,
     max_failures ? `halts after more than ${counted(max_failures, "failure")}` : "halts at the first failure",
     canaries &&
     `${number(canaries)} ${canaries === 1 ? "canary" : "canaries"} first${
-      soak_ms ? `, then wait ${lasting(soak_ms)}` : ""
+      soak_ms ? `, then wait ${durationText(soak_ms)}` : ""
     }`,
-    pause_ms && `${lasting(pause_ms)} between nodes`,
-    watch_ms && `each node is watched for ${lasting(watch_ms)}`,
+    pause_ms && `${durationText(pause_ms)} between nodes`,
+    watch_ms && `each node is watched for ${durationText(watch_ms)}`,
   ].filter(Boolean).join(" · ");
 
 /** @param {Run} run */
-export const bar = ({ counts }) =>
+export const progressBar = ({ counts }) =>
   h(
     "div",
     { class: "bar" },

@@ -2,18 +2,18 @@
 /** Runs: open rollouts first, then the newest. */
 import { read } from "./api.js";
 import { h } from "./dom.js";
-import { asked, frame } from "./frame.js";
-import { missing, pageLinks, query, table, time } from "./lists.js";
+import { frame, urlParam } from "./frame.js";
+import { loadingOrError, pageLinks, table, time, withQuery } from "./lists.js";
 import { badge, emptyState, pageHead, panel } from "./parts.js";
-import { bar, ofBatch, ofRollout, OPEN, runBadge, tally, what } from "./runs.js";
-import { are } from "./words.js";
+import { countsText, OPEN_STATES, progressBar, runBadge, runOfBatch, runOfRollout, runTitle } from "./runs.js";
+import { countWithVerb } from "./words.js";
 
 /** @typedef {import("./runs.js").Run} Run */
 
 // The largest page of `/v1/batches`.
 const ROWS = 50;
 /** What stands in the place of "running", by what a rollout waits for. @type {Record<string, string>} */
-const HELD = {
+const WAITING_TEXTS = {
   approval: "Awaiting approval",
   "not-before": "Scheduled",
   "dispatch-paused": "Dispatch paused",
@@ -22,25 +22,28 @@ const HELD = {
 };
 
 export function runsPage() {
-  const after = asked("after"), page = { after, limit: String(ROWS) };
-  const rollouts = read(query("/v1/rollouts", page));
-  // A follower stays open for longer than it stays among the newest runs.
-  const followers = after ? [] : read(query("/v1/rollouts", { following: "true" })).value?.items ?? [];
+  const after = urlParam("after"), page = { after, limit: String(ROWS) };
+  const rollouts = read(withQuery("/v1/rollouts", page));
+  // A rollout that follows a selector stays open, also when it is no longer among the newest runs.
+  const followers = after ? [] : read(withQuery("/v1/rollouts", { following: "true" })).value?.items ?? [];
   // Batches are closed to a token with a label scope.
-  const batches = frame.me?.labels ? null : read(query("/v1/batches", { ...page, steps: "false" }));
-  for (const reading of [rollouts, batches]) if (reading && !reading.value) return [pageHead("Runs"), missing(reading)];
+  const batches = frame.me?.labels ? null : read(withQuery("/v1/batches", { ...page, steps: "false" }));
+  for (const reading of [rollouts, batches]) {
+    if (reading && !reading.value) return [pageHead("Runs"), loadingOrError(reading)];
+  }
   /** @type {Run[]} */ const both = [
-    ...(batches?.value.items ?? []).map(ofBatch),
-    ...[...followers, ...rollouts.value.items].map(ofRollout),
+    ...(batches?.value.items ?? []).map(runOfBatch),
+    ...[...followers, ...rollouts.value.items].map(runOfRollout),
   ];
-  // Ids sort by time, and a rollout replaces the batch of its id. The page ends where the first of the two lists does.
+  // Ids sort by time. The page ends at the newer of the two cursors, because one list is incomplete beyond it.
   const next = [rollouts.value.next ?? "", batches?.value.next ?? ""].sort()[1];
+  // A rollout replaces the batch of the same id.
   const all = [...new Map(both.map((run) => [run.id, run])).values()].sort((a, b) => a.id < b.id ? 1 : -1);
-  const open = all.filter(({ state }) => OPEN.has(state));
-  const runs = [...open, ...all.filter(({ id, state }) => !OPEN.has(state) && id >= next)];
+  const open = all.filter(({ state }) => OPEN_STATES.has(state));
+  const runs = [...open, ...all.filter(({ id, state }) => !OPEN_STATES.has(state) && id >= next)];
   return [
     pageHead("Runs", {
-      lead: after ? "Earlier runs" : open.length ? `${are(open.length, "run")} open` : "Nothing is running",
+      lead: after ? "Earlier runs" : open.length ? `${countWithVerb(open.length, "run")} open` : "Nothing is running",
     }),
     panel("", {}, runs.length ? runsTable(runs) : noRuns(), pageLinks(next)),
   ];
@@ -49,10 +52,10 @@ export function runsPage() {
 /** @param {Run[]} runs */
 const runsTable = (runs) =>
   table(runs, "id", {
-    Run: (run) => h("a", { class: "link wraps", href: `/console/runs/${run.id}` }, what(run)),
+    Run: (run) => h("a", { class: "link wraps", href: `/console/runs/${run.id}` }, runTitle(run)),
     Status: ({ state, waits_for = "" }) =>
-      state === "running" && waits_for in HELD ? badge("warn", HELD[waits_for]) : runBadge(state),
-    Progress: (run) => h("div", null, tally(run), bar(run)),
+      state === "running" && waits_for in WAITING_TEXTS ? badge("warn", WAITING_TEXTS[waits_for]) : runBadge(state),
+    Progress: (run) => h("div", null, countsText(run), progressBar(run)),
     "Started by": ({ by }) => by,
     Started: ({ at }) => time(at),
     Reason: ({ why }) => why,

@@ -1,6 +1,6 @@
 // @ts-check
 /** `screen?instance=ID`: a guest's screen in a window of its own. A customer is sent on to the portal's. */
-import { ask, news, PORTAL, session, sessionKey } from "./api.js";
+import { callApi, pageEvents, PORTAL, session, sessionKey } from "./api.js";
 import { dialogView } from "./dialog.js";
 import { h, render } from "./dom.js";
 import { frame } from "./frame.js";
@@ -15,7 +15,7 @@ const EVERY_MS = 2_000;
 const id = encodeURIComponent(new URLSearchParams(location.search).get("instance")?.trim() ?? "");
 
 /** @type {any} */ let instance = null;
-/** @type {import("./guest_screen.js").GuestScreen | null} */ let screen = null;
+/** @type {import("./guest_screen.js").GuestScreen | null} */ let guestScreen = null;
 /** Why the instance cannot be read, as a sentence. */
 let problem = id ? "" : "The address names no instance: end it with `?instance=ID`.";
 /** Whether the CD drives are in sight. At first they are if one holds an ISO. @type {boolean | undefined} */
@@ -23,8 +23,8 @@ let showsDrives;
 
 function paint() {
   const title = `Screen of ${instance?.title || instance?.name || "a VM"}`;
-  if (instance && !problem) screen = screenOf(instance);
-  const ending = screen?.status === "live" ? "" : problem || screen?.ending;
+  if (instance && !problem) guestScreen = screenOf(instance);
+  const endMessage = guestScreen?.status === "live" ? "" : problem || guestScreen?.endMessage;
   document.title = title;
   render(
     document.body,
@@ -32,18 +32,18 @@ function paint() {
       "header",
       null,
       h("h1", null, h("a", { href: `/console/instances/${id}`, target: "_blank" }, title)),
-      screen?.buttons(),
+      guestScreen?.buttons(),
       instance && h(
         "button",
         { type: "button", "aria-expanded": String(showsDrives), onclick: () => [showsDrives = !showsDrives, paint()] },
         "CD drives",
       ),
       !isSecureContext && h("span", { class: "alarm" }, "not encrypted"),
-      h("span", { role: "status", class: "quiet" }, ending ? "ended" : screen?.status ?? "connecting"),
+      h("span", { role: "status", class: "quiet" }, endMessage ? "ended" : guestScreen?.status ?? "connecting"),
     ),
     instance && mediaBar(),
-    screen ? screen.view("main") : h("main", null),
-    ending && lastLine(ending),
+    guestScreen ? guestScreen.view("main") : h("main", null),
+    endMessage && endFooter(endMessage),
     dialogView(),
   );
 }
@@ -58,25 +58,25 @@ function mediaBar() {
   );
 }
 
-/** It stands outside the screen, where no guest can imitate it. @param {string} ending */
-const lastLine = (ending) =>
+/** It stands outside the screen, where no guest can imitate it. @param {string} endMessage */
+const endFooter = (endMessage) =>
   h(
     "footer",
     null,
-    h("p", { role: "alert" }, withCode(ending)),
-    ending === SIGNED_OUT && h("a", { href: "/console/", target: "_blank" }, "Sign in"),
-    id && screen?.isInstalled !== false &&
-      h("button", { type: "button", class: "main", onclick: () => [screen?.retry(), look()] }, "Reconnect"),
+    h("p", { role: "alert" }, withCode(endMessage)),
+    endMessage === SIGNED_OUT && h("a", { href: "/console/", target: "_blank" }, "Sign in"),
+    id && guestScreen?.isInstalled !== false &&
+      h("button", { type: "button", class: "main", onclick: () => [guestScreen?.retry(), refresh()] }, "Reconnect"),
   );
 
-async function look() {
-  if (screen?.status === "live" && document.hidden) return;
+async function refresh() {
+  if (guestScreen?.status === "live" && document.hidden) return;
   try {
-    frame.me ??= await ask("/v1/me");
-    instance = await ask(`/v1/instances/${id}`);
+    frame.me ??= await callApi("/v1/me");
+    instance = await callApi(`/v1/instances/${id}`);
     showsDrives ??= instance.isos.some(Boolean);
     // A control plane that was away is tried again by itself.
-    if (problem) screen?.retry();
+    if (problem) guestScreen?.retry();
     problem = "";
   } catch (error) {
     const { status, message } = /** @type {import("./api.js").Failure} */ (error);
@@ -90,8 +90,8 @@ if (id && !session.token && localStorage.getItem(sessionKey(PORTAL))) {
   location.replace(`${PORTAL}servers/${id}/console`);
 } else if (id) {
   // A view may ask for a drawing while it is drawn.
-  news.addEventListener("change", () => queueMicrotask(paint));
-  news.addEventListener("acted", look);
-  setInterval(look, EVERY_MS);
-  await look();
+  pageEvents.addEventListener("change", () => queueMicrotask(paint));
+  pageEvents.addEventListener("acted", refresh);
+  setInterval(refresh, EVERY_MS);
+  await refresh();
 }

@@ -1,11 +1,11 @@
 // @ts-check
 /** Which nodes a text means: requirements as every `--selector` takes them, and words to look for in names, addresses
  * and labels. `web-7` means the node, not a label of that name. */
-import { flagWords, isAiling } from "./fleet.js";
+import { flagWords, hasCondition } from "./fleet.js";
 import { listedNames } from "./name_lists.js";
 
 /** @typedef {import("./fleet.js").FleetNode} FleetNode */
-/** @typedef {{key: string, values: string[] | null, negated: boolean}} Requirement */
+/** `values` is null if only the key's presence counts. @typedef {{key: string, values: string[] | null, negated: boolean}} Requirement */
 
 const KEY = "[A-Za-z0-9](?:[A-Za-z0-9._/-]*[A-Za-z0-9])?";
 const VALUE = "[A-Za-z0-9._:/@+~-]*";
@@ -20,9 +20,9 @@ export const NODE_COLUMNS = [
   ...["gateway", "epoch", "seen", "host", "address", "system", "since", "hardware", "status", "customer", "IP address"],
 ];
 /** These words narrow a list of names, and are no part of it. */
-const MARKS = ["condition", "locked", "revoked", "quarantined"];
+const FLAG_WORDS = ["condition", "locked", "revoked", "quarantined"];
 
-/** `names`: the words were a list of names, of which any may match. That needs `isName`.
+/** `names` is set if the words are a list of names, of which any may match. Only `isName` can recognise such a list.
  * @param {string} text @param {(name: string) => boolean} [isName]
  * @returns {{requirements: Requirement[], words: string[], names?: Set<string> | null}} */
 export function parse(text, isName) {
@@ -35,13 +35,13 @@ export function parse(text, isName) {
     return found !== null;
   };
   // A comma within parentheses or brackets separates values.
-  for (const part of text.split(/,(?![^(]*\))(?![\d,-]*\])/).map((one) => one.trim()).filter(Boolean)) {
+  for (const part of text.split(/,(?![^(]*\))(?![\d,-]*\])/).map((entry) => entry.trim()).filter(Boolean)) {
     if (take(part)) continue;
     // In a search box, people also join terms by spaces.
     for (const word of part.split(/\s+/)) if (!take(word)) words.push(word.toLowerCase());
   }
-  const names = isName && listedNames(words.filter((word) => !MARKS.includes(word)), isName);
-  return { requirements, words: words.filter((word) => !names || MARKS.includes(word)), names };
+  const names = isName && listedNames(words.filter((word) => !FLAG_WORDS.includes(word)), isName);
+  return { requirements, words: words.filter((word) => !names || FLAG_WORDS.includes(word)), names };
 }
 
 /** @param {string} text @returns {Requirement | null} */
@@ -51,18 +51,18 @@ function requirement(text) {
   if (!compared) return null;
   const [, key, operator, written] = compared;
   // A node's own values are stored in lower case. Labels keep their case.
-  const values = (FIELDS.includes(key) ? written.toLowerCase() : written).split(",").map((one) => one.trim());
+  const values = (FIELDS.includes(key) ? written.toLowerCase() : written).split(",").map((value) => value.trim());
   return { key, values, negated: operator === "!=" || operator === "notin" };
 }
 
 /** @param {string} key @param {Map<string, {labels: Record<string, string>}>} items */
 export const isLabel = (key, items) => [...items.values()].some(({ labels }) => Object.hasOwn(labels, key));
 
-/** Why the text finds nothing, or "". The name of a column would be read as a label that nothing has, and `power!=on`
- * would find everything.
+/** An error if a key is the name of a column that the search does not understand, or "". It would otherwise be read as
+ * a label that nothing has, so that `power!=on` would find everything.
  * @param {Requirement[]} requirements
  * @param {{columns: string[], understood?: string[], labelled: Parameters<typeof isLabel>[1]}} list */
-export function misread(requirements, { columns, understood = FIELDS, labelled }) {
+export function unsupportedKeyError(requirements, { columns, understood = FIELDS, labelled }) {
   // Of `MAC address=x`, the key is `address`.
   const names = columns.map((name) => name.toLowerCase()).flatMap((name) => [name, ...name.split(" ")]);
   const found = requirements.find(({ key }) =>
@@ -72,22 +72,24 @@ export function misread(requirements, { columns, understood = FIELDS, labelled }
 }
 
 /** @param {FleetNode} node @param {string} key @returns {string | undefined} */
-export function held(node, key) {
+export function fieldOrLabel(node, key) {
   if (FIELDS.includes(key)) return /** @type {any} */ (node)[key];
   return Object.hasOwn(node.labels, key) ? node.labels[key] : undefined;
 }
 
 /** @param {FleetNode} node @param {ReturnType<typeof parse>} wanted */
-export function meets(node, { requirements, words, names }) {
+export function matchesSearch(node, { requirements, words, names }) {
   if (names && !names.has(node.id)) return false;
   return requirements.every(({ key, values, negated }) => {
-    const value = held(node, key);
+    const value = fieldOrLabel(node, key);
     return (value !== undefined && (values === null || values.includes(value))) !== negated;
   }) && words.every((word) =>
     node.id.includes(word) || node.site.includes(word) || node.address.startsWith(word) ||
     node.peer_address?.startsWith(word) || node.hostname?.toLowerCase().includes(word) ||
     flagWords(node).includes(word) ||
-    word === "condition" && isAiling(node) || node.conditions?.some((type) => type.toLowerCase().startsWith(word)) ||
+    word === "condition" && hasCondition(node) || node.conditions?.some((type) =>
+      type.toLowerCase().startsWith(word)
+    ) ||
     Object.entries(node.labels).some(([key, value]) => key.toLowerCase() === word || value.toLowerCase().includes(word))
   );
 }

@@ -4,8 +4,8 @@
 // deno-lint-ignore no-control-regex -- firmware draws its menus with these sequences
 const CONTROLS = /\x1b\[[0-9;?]*[A-Za-z]|[\x00-\x08\x0b-\x1f]/g;
 
-/** @param {{data_base64: string}[]} pieces */
-export function serialText(pieces) {
-  const bytes = Uint8Array.from(pieces.map((piece) => atob(piece.data_base64)).join(""), (one) => one.charCodeAt(0));
+/** @param {{data_base64: string}[]} chunks */
+export function serialText(chunks) {
+  const bytes = Uint8Array.from(chunks.map((chunk) => atob(chunk.data_base64)).join(""), (char) => char.charCodeAt(0));
   return new TextDecoder().decode(bytes).replaceAll(CONTROLS, "");
 }

@@ -1,15 +1,15 @@
 // @ts-check
 /** The servers that a customer rents: their power, and their serial consoles. */
-import { ask, read } from "./api.js";
-import { attempt, choice, closeButton, closeDialog, formDialog, openDialog } from "./dialog.js";
+import { callApi, read } from "./api.js";
+import { choice, closeButton, closeDialog, formDialog, openDialog, runAction } from "./dialog.js";
 import { h } from "./dom.js";
-import { offer } from "./frame.js";
-import { missing, pages, pre, query, quiet, stateBadge, table, time } from "./lists.js";
+import { buttonIfAllowed } from "./frame.js";
+import { loadingOrError, pagedList, pre, quiet, stateBadge, table, time, withQuery } from "./lists.js";
 import { panel } from "./parts.js";
 import { shellLine } from "./run_request.js";
 import { serialText } from "./serial_text.js";
 
-const ADMIN = { needs: "admin", whole: true };
+const ADMIN = { needs: "admin", unscoped: true };
 const EVERY_MS = 1_000;
 const ACTIONS = [
   { value: "cycle", text: "Power cycle" },
@@ -35,8 +35,8 @@ export const serversView = (owner) =>
   panel(
     "Dedicated servers",
     {},
-    pages(
-      query("/v1/servers", { owner, limit: "100" }),
+    pagedList(
+      withQuery("/v1/servers", { owner, limit: "100" }),
       "No server has been handed over yet.",
       (servers) =>
         table(servers, "name", {
@@ -49,8 +49,11 @@ export const serversView = (owner) =>
             h(
               "div",
               { class: "acts" },
-              offer("Power…", ADMIN, () => powerDialog(name)),
-              offer("Console", ADMIN, () => attempt(() => send(name, "console", `Serial console of ${name}`))),
+              buttonIfAllowed("Power…", ADMIN, () => powerDialog(name)),
+              buttonIfAllowed("Console", ADMIN, () =>
+                runAction(() =>
+                  send(name, "console", `Serial console of ${name}`)
+                )),
             ),
         }),
     ),
@@ -74,7 +77,7 @@ function powerDialog(name) {
 /** Send a request, and follow it in a dialog.
  * @param {string} name @param {string} route @param {string} title @param {any} [body] @param {string} [key] */
 async function send(name, route, title, body, key) {
-  const { request_id } = await ask(`/v1/servers/${name}/${route}`, { method: "POST", body, key });
+  const { request_id } = await callApi(`/v1/servers/${name}/${route}`, { method: "POST", body, key });
   openDialog(title, () => {
     const reading = read(`/v1/servers/${name}/requests/${request_id}`, EVERY_MS), request = reading.value;
     const isReading = route === "console" && request?.state === "running";
@@ -84,7 +87,7 @@ async function send(name, route, title, body, key) {
           isReading ? "The console is read-only, and stays open for 10 minutes." : STATES[request.state],
           request.state === "failed" && [" ", machineLink(name, "See why")],
         )
-        : missing(reading),
+        : loadingOrError(reading),
       request?.output.length > 0 && pre(serialText(request.output)),
       h("div", { class: "buttons" }, closeButton()),
     ];

@@ -1,39 +1,59 @@
 // @ts-check
 /** Who and what has access: tokens, sessions, open tunnels, secrets, webhooks, and releases of bcd. */
-import { ask } from "./api.js";
+import { callApi } from "./api.js";
 import { customerName } from "./customer_names.js";
-import { attempt, checkbox, choice, closeButton, field, fields, formDialog, openDialog, showOnce } from "./dialog.js";
+import {
+  checkbox,
+  choice,
+  closeButton,
+  field,
+  fieldRow,
+  formDialog,
+  openDialog,
+  runAction,
+  showOnce,
+} from "./dialog.js";
 import { h } from "./dom.js";
-import { act, draw, frame, go, LOGINS, mainOffer, OWNER_LABEL, refusal, ROLES } from "./frame.js";
-import { base64, duration_ms, entries, labels } from "./inputs.js";
-import { nodeLink, pages, quiet, stateBadge, table, tabs, time } from "./lists.js";
+import {
+  draw,
+  frame,
+  guardedButton,
+  LOGINS,
+  mainButtonIfAllowed,
+  navigate,
+  OWNER_LABEL,
+  ROLES,
+  whyForbidden,
+} from "./frame.js";
+import { base64, parseDuration_ms, parseLabels, splitList } from "./inputs.js";
+import { nodeLink, pagedList, quiet, stateBadge, table, tabs, time } from "./lists.js";
 import { pageHead, panel } from "./parts.js";
 import { shellLine } from "./run_request.js";
-import { counted, labelled, lasting, size } from "./words.js";
+import { counted, durationText, labelsText, size } from "./words.js";
 
 const ADMIN = { needs: "admin" }, OPERATOR = { needs: "operator" };
 
 export const settingsPage = () => [
   pageHead("Settings"),
   tabs({
-    "API tokens": only(ADMIN, apiTokens),
-    Users: only(ADMIN, users),
+    "API tokens": ifAllowed(ADMIN, apiTokens),
+    Users: ifAllowed(ADMIN, users),
     Sessions: sessions,
-    "Join tokens": only(OPERATOR, joinTokens),
-    Tunnels: only({ ...OPERATOR, login: "user" }, tunnels),
-    Secrets: only(OPERATOR, secrets),
-    Webhooks: only(ADMIN, webhooks),
+    "Join tokens": ifAllowed(OPERATOR, joinTokens),
+    Tunnels: ifAllowed({ ...OPERATOR, login: "user" }, tunnels),
+    Secrets: ifAllowed(OPERATOR, secrets),
+    Webhooks: ifAllowed(ADMIN, webhooks),
     Releases: releases,
-  }, refusal(ADMIN) ? "Sessions" : "API tokens"),
+  }, whyForbidden(ADMIN) ? "Sessions" : "API tokens"),
 ];
 
 /** @param {import("./frame.js").Right} right @param {() => any} view */
-const only = (right, view) => () => refusal(right) ? panel("", {}, quiet(refusal(right))) : view();
+const ifAllowed = (right, view) => () => whyForbidden(right) ? panel("", {}, quiet(whyForbidden(right))) : view();
 
 /** A button that deletes `path` after a question.
  * @param {string} verb @param {import("./frame.js").Right} right @param {{name: string, path: string, effect: string}} what */
-const removal = (verb, right, { name, path, effect }) =>
-  act(
+const removalButton = (verb, right, { name, path, effect }) =>
+  guardedButton(
     `${verb}…`,
     right,
     () =>
@@ -41,7 +61,7 @@ const removal = (verb, right, { name, path, effect }) =>
         button: verb,
         content: () => h("p", null, effect),
         destroys: () => true,
-        submit: () => ask(path, { method: "DELETE" }),
+        submit: () => callApi(path, { method: "DELETE" }),
       }),
   );
 
@@ -50,9 +70,9 @@ const apiTokens = () =>
     "API tokens",
     {
       lead: "For people and programs that use the API, the command line or this page.",
-      actions: mainOffer("New token…", ADMIN, tokenDialog),
+      actions: mainButtonIfAllowed("New token…", ADMIN, tokenDialog),
     },
-    pages("/v1/api-tokens", "There is no API token.", (tokens) =>
+    pagedList("/v1/api-tokens", "There is no API token.", (tokens) =>
       table(tokens, "name", {
         Name: ({ name }) => name,
         Role: ({ role }) => role,
@@ -62,19 +82,19 @@ const apiTokens = () =>
             ? `The customers ${customer_prefix}*`
             : labels?.[OWNER_LABEL]
             ? `The customer ${customerName(labels[OWNER_LABEL])}${self_service ? ", with self-service" : ""}`
-            : labelled(labels) || "All nodes",
+            : labelsText(labels) || "All nodes",
         Created: ({ created_at, created_by }) => [time(created_at), ` by ${created_by}`],
         Expires: ({ revoked_at, expires_at }) =>
           revoked_at ? ["Revoked ", time(revoked_at)] : time(expires_at) ?? "Never",
         "": ({ name, revoked_at }) =>
-          !revoked_at && removal("Revoke", ADMIN, {
+          !revoked_at && removalButton("Revoke", ADMIN, {
             name,
             path: `/v1/api-tokens/${encodeURIComponent(name)}`,
             effect: `${
               name === frame.me?.name ? "You are signed in with it. " : ""
             }Its sessions and terminals end, and its rollouts pause.`,
           }),
-      }), { whole: true }),
+      }), { isUnpaged: true }),
   );
 
 function tokenDialog() {
@@ -97,14 +117,14 @@ function tokenDialog() {
       ? {}
       : owner
       ? { owner, self_service: values.self_service }
-      : { login: login || null, labels: labels(values.labels) };
-    return { name: name.trim(), role, ttl_ms: duration_ms(lasts), ...scope };
+      : { login: login || null, labels: parseLabels(values.labels) };
+    return { name: name.trim(), role, ttl_ms: parseDuration_ms(lasts), ...scope };
   };
   formDialog("New API token", {
     button: "Create",
     content: () => [
       field("Name", values, "name", { required: true }),
-      fields(
+      fieldRow(
         choice("Role", values, "role", [...ROLES, "shop", "detector"]),
         field("Valid for", values, "lasts", { placeholder: "e.g. 90d; empty: until it is revoked" }),
       ),
@@ -127,7 +147,7 @@ function tokenDialog() {
           ),
           checkbox("Self-service: it may order and delete, and sees its cost", values, "self_service"),
         ]
-        : fields(
+        : fieldRow(
           choice("Login on nodes", values, "login", [{ value: "", text: "the default" }, ...LOGINS]),
           field("Only nodes with", values, "labels", { placeholder: "rack=7; empty: all" }),
         ),
@@ -139,7 +159,7 @@ function tokenDialog() {
         owner,
         login,
         "customer-prefix": customer_prefix,
-        ttl: ttl_ms && lasting(ttl_ms),
+        ttl: ttl_ms && durationText(ttl_ms),
       });
       return shellLine([
         ...["better-compute", "api-token", "create", name || "NAME"],
@@ -149,7 +169,7 @@ function tokenDialog() {
       ]);
     },
     submit: async () => {
-      const { token } = await ask("/v1/api-tokens", { method: "POST", body: body() });
+      const { token } = await callApi("/v1/api-tokens", { method: "POST", body: body() });
       showOnce(`The token of ${values.name.trim()}`, token);
     },
   });
@@ -159,12 +179,12 @@ const users = () =>
   panel(
     "Users",
     { lead: "People who have signed in with a company account, with the rights of their latest sign-in." },
-    pages("/v1/users", "Nobody has signed in with a company account.", (all) =>
+    pagedList("/v1/users", "Nobody has signed in with a company account.", (all) =>
       table(all, "name", {
         Name: ({ name }) => name,
         Role: ({ role }) => role,
         "Login on nodes": ({ login }) => login,
-        Nodes: (user) => user.labels ? labelled(user.labels) : "All",
+        Nodes: (user) => user.labels ? labelsText(user.labels) : "All",
         "Last sign-in": ({ signed_in_at }) => time(signed_in_at),
         Revoked: ({ revoked_at }) => revoked_at && time(revoked_at),
         "": ({ name, revoked_at }) => {
@@ -173,32 +193,32 @@ const users = () =>
           const effect = revoked_at
             ? "This person can sign in again."
             : "This person's sessions and terminals end, rollouts pause, and signing in is refused.";
-          return act(`${verb}…`, ADMIN, () =>
+          return guardedButton(`${verb}…`, ADMIN, () =>
             formDialog(`${verb} ${name}`, {
               button: verb,
               content: () => h("p", null, effect),
-              submit: () => ask(path, { method: "POST", body: {} }),
+              submit: () => callApi(path, { method: "POST", body: {} }),
             }));
         },
-      }), { whole: true }),
+      }), { isUnpaged: true }),
   );
 
 const sessions = () =>
   panel(
     "Sessions",
     { lead: "Browsers and command lines that are signed in. An admin sees everybody's." },
-    pages("/v1/sessions", "Nobody is signed in.", (all) =>
+    pagedList("/v1/sessions", "Nobody is signed in.", (all) =>
       table(all, "session_id", {
         User: ({ name, session_id }) => session_id === frame.me?.session_id ? `${name} (this browser)` : name,
         "Signed in": ({ created_at }) => time(created_at),
         Expires: ({ expires_at }) => time(expires_at),
         "": ({ name, session_id }) =>
-          removal("End", {}, {
+          removalButton("End", {}, {
             name: `a session of ${name}`,
             path: `/v1/sessions/${session_id}`,
             effect: "Its browser or command line must sign in again.",
           }),
-      }), { cursor: "session_id" }),
+      }), { cursorField: "session_id" }),
   );
 
 const joinTokens = () =>
@@ -206,9 +226,9 @@ const joinTokens = () =>
     "Join tokens",
     {
       lead: "A server needs one to join the fleet as a node.",
-      actions: mainOffer("Add a node", OPERATOR, () => go("/console/join")),
+      actions: mainButtonIfAllowed("Add a node", OPERATOR, () => navigate("/console/join")),
     },
-    pages("/v1/tokens", "There is no join token.", (tokens) =>
+    pagedList("/v1/tokens", "There is no join token.", (tokens) =>
       table(tokens, "token_id", {
         Node: ({ used_node_id, node_id }) => used_node_id ? nodeLink(used_node_id) : node_id ?? "Any",
         Status: (
@@ -216,12 +236,12 @@ const joinTokens = () =>
         ) => [stateBadge(state.replace("-", " ")), uses > 1 && ` ${uses_left} of ${uses} left`],
         Site: ({ site }) => site,
         Role: ({ role }) => role,
-        Labels: (token) => labelled(token.labels),
+        Labels: (token) => labelsText(token.labels),
         Created: ({ created_at, created_by }) => [time(created_at), ` by ${created_by}`],
         Expires: ({ expires_at }) => time(expires_at),
         "": ({ token_id, state }) =>
           ["unused", "partly-used"].includes(state) &&
-          removal("Revoke", OPERATOR, {
+          removalButton("Revoke", OPERATOR, {
             name: "this join token",
             path: `/v1/tokens/${token_id}`,
             effect: "No further machine joins with it.",
@@ -233,7 +253,7 @@ const tunnels = () =>
   panel(
     "Tunnels",
     { lead: "Terminals, copies and forwarded ports that are open now." },
-    pages("/v1/tunnels?open=true", "No tunnel is open.", (all) =>
+    pagedList("/v1/tunnels?open=true", "No tunnel is open.", (all) =>
       table(all, "tunnel_id", {
         Node: ({ node_id }) => nodeLink(node_id),
         Type: ({ op, root, instance_id }) => [
@@ -244,7 +264,7 @@ const tunnels = () =>
         Opened: ({ started_at, opened_by }) => [time(started_at), ` by ${opened_by}`],
         Reason: ({ why }) => why,
         "": ({ tunnel_id, node_id, opened_by }) =>
-          removal("End", OPERATOR, {
+          removalButton("End", OPERATOR, {
             name: `the tunnel into ${node_id}`,
             path: `/v1/tunnels/${tunnel_id}`,
             effect: `${opened_by} loses the connection.`,
@@ -257,15 +277,15 @@ const secrets = () =>
     "Secrets",
     {
       lead: "Commands refer to them as secret://NAME. Their values are never shown.",
-      actions: mainOffer("Set a secret…", ADMIN, secretDialog),
+      actions: mainButtonIfAllowed("Set a secret…", ADMIN, secretDialog),
     },
-    pages("/v1/secrets", "There is no secret.", (all) =>
+    pagedList("/v1/secrets", "There is no secret.", (all) =>
       table(all, "name", {
         Name: ({ name }) => name,
-        Nodes: ({ labels, login_of }) => login_of ? `None: the login of ${login_of}` : labelled(labels) || "All",
+        Nodes: ({ labels, login_of }) => login_of ? `None: the login of ${login_of}` : labelsText(labels) || "All",
         Updated: ({ updated_at, updated_by }) => [time(updated_at), ` by ${updated_by}`],
         "": ({ name }) =>
-          removal("Delete", ADMIN, {
+          removalButton("Delete", ADMIN, {
             name,
             path: `/v1/secrets/${encodeURIComponent(name)}`,
             effect: "Commands that use it will fail.",
@@ -283,8 +303,8 @@ function secretDialog() {
       field("Only nodes with", values, "labels", { placeholder: "rack=7; empty: as before, and for a new one all" }),
     ],
     submit: () => {
-      const body = { value: base64(values.value), labels: values.labels.trim() ? labels(values.labels) : null };
-      return ask(`/v1/secrets/${encodeURIComponent(values.name.trim())}`, { method: "PUT", body });
+      const body = { value: base64(values.value), labels: values.labels.trim() ? parseLabels(values.labels) : null };
+      return callApi(`/v1/secrets/${encodeURIComponent(values.name.trim())}`, { method: "PUT", body });
     },
   });
 }
@@ -300,8 +320,8 @@ const webhookPath = (name) => `/v1/webhooks/${encodeURIComponent(name)}`;
 const webhooks = () =>
   panel(
     "Webhooks",
-    { lead: "Events are posted to these URLs.", actions: mainOffer("New webhook…", ADMIN, newWebhookDialog) },
-    pages("/v1/webhooks", "There is no webhook.", (all) =>
+    { lead: "Events are posted to these URLs.", actions: mainButtonIfAllowed("New webhook…", ADMIN, newWebhookDialog) },
+    pagedList("/v1/webhooks", "There is no webhook.", (all) =>
       table(all, "id", {
         Name: ({ name }) => name,
         URL: ({ origin, format }) => format === "slack" ? `${origin} (chat)` : origin,
@@ -313,10 +333,10 @@ const webhooks = () =>
           h(
             "div",
             { class: "acts" },
-            act("Test", ADMIN, () => attempt(() => testWebhook(webhook.name))),
-            act("Change…", ADMIN, () => changeWebhookDialog(webhook)),
-            act("New secret…", ADMIN, () => rotationDialog(webhook.name)),
-            removal("Remove", ADMIN, {
+            guardedButton("Test", ADMIN, () => runAction(() => testWebhook(webhook.name))),
+            guardedButton("Change…", ADMIN, () => changeWebhookDialog(webhook)),
+            guardedButton("New secret…", ADMIN, () => rotationDialog(webhook.name)),
+            removalButton("Remove", ADMIN, {
               name: webhook.name,
               path: webhookPath(webhook.name),
               effect: "Events that wait for it are not sent.",
@@ -348,8 +368,8 @@ function newWebhookDialog() {
       webhookFields(values, { required: true, placeholder: "https://…; its path is never shown again" }),
     ],
     submit: async (key) => {
-      const body = { ...values, events: entries(values.events) };
-      const { name, secret } = await ask("/v1/webhooks", { method: "POST", body, key });
+      const body = { ...values, events: splitList(values.events) };
+      const { name, secret } = await callApi("/v1/webhooks", { method: "POST", body, key });
       showOnce(`The signing secret of ${name}`, secret);
     },
   });
@@ -369,13 +389,13 @@ function changeWebhookDialog({ name, origin, events, format, state, failure }) {
     submit: () => {
       const body = {
         url: values.url.trim() || null,
-        events: entries(values.events),
+        events: splitList(values.events),
         format: values.format,
         // Untouched, it must not undo a pause that began while the dialog was open.
         paused: values.paused === wasPaused ? null : values.paused,
         position: values.skip ? failure.position : null,
       };
-      return ask(webhookPath(name), { method: "PATCH", body });
+      return callApi(webhookPath(name), { method: "PATCH", body });
     },
   });
 }
@@ -391,8 +411,8 @@ function rotationDialog(name) {
         placeholder: "0s after a leak",
       }),
     submit: async (key) => {
-      const body = { overlap_ms: duration_ms(values.overlap) };
-      const { secret } = await ask(`${webhookPath(name)}/rotate`, { method: "POST", body, key });
+      const body = { overlap_ms: parseDuration_ms(values.overlap) };
+      const { secret } = await callApi(`${webhookPath(name)}/rotate`, { method: "POST", body, key });
       showOnce(`The signing secret of ${name}`, secret);
     },
   });
@@ -402,7 +422,7 @@ function rotationDialog(name) {
 async function testWebhook(name) {
   let outcome = quiet("Waiting for the receiver, for 15 s at most…");
   openDialog(`Test of ${name}`, () => [outcome, h("div", { class: "buttons" }, closeButton())]);
-  const { error, status, took_ms } = await ask(`${webhookPath(name)}/test`, { method: "POST", body: {} });
+  const { error, status, took_ms } = await callApi(`${webhookPath(name)}/test`, { method: "POST", body: {} });
   outcome = error
     ? h("p", { key: "error", role: "alert" }, `The receiver has not accepted it: ${error}`)
     : h("p", null, `It was accepted with ${status} in ${took_ms} ms.`);
@@ -419,14 +439,14 @@ const releases = () =>
         " signs and adds one.",
       ],
     },
-    pages("/v1/releases", "There is no release.", (all) =>
+    pagedList("/v1/releases", "There is no release.", (all) =>
       table(all, "sha256", {
         Version: ({ version }) => version,
         Platform: ({ platform }) => platform,
         Size: ({ size_bytes }) => size(size_bytes),
         Added: ({ added_at, added_by }) => [time(added_at), ` by ${added_by}`],
         "": ({ version }) =>
-          removal("Remove", ADMIN, {
+          removalButton("Remove", ADMIN, {
             name: version,
             path: `/v1/releases/${encodeURIComponent(version)}`,
             effect: "It is removed for every platform, and its rollouts halt.",

@@ -6,10 +6,10 @@ import { icon } from "./icons.js";
 
 /** @typedef {{name: string, href?: string, onclick?: () => unknown, icon?: import("./icons.js").IconName, isCurrent?: boolean}} Item */
 
-/** The address at which the menu was opened, so that it closes on leaving. */
+/** The URL at which the menu was opened, so that it closes on leaving. */
 let openAt = "";
 
-/** A link of the sidebar, or a button if it has no address. @param {Item} item */
+/** A link of the sidebar, or a button if it has no URL. @param {Item} item */
 export const sidebarItem = ({ name, href, onclick, icon: iconName, isCurrent }) =>
   h(
     href ? "a" : "button",

@@ -1,6 +1,6 @@
 // @ts-check
 /** Signing in: an API token or a company account gives a session, which this browser keeps. */
-import { ask, base, RETRY_MS, session } from "./api.js";
+import { base, callApi, RETRY_MS, session } from "./api.js";
 import { closeButton, formDialog, openDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { draw, frame } from "./frame.js";
@@ -10,9 +10,9 @@ const OIDC = "/v1/sessions/oidc", BEGUN_KEY = "better-compute.sign-in";
 /** `issuer` is the host of the company's accounts. Null: there is none. Undefined: not known yet.
  * @type {{error: string, busy: boolean, issuer?: string | null, asked_ms: number}} */
 const state = { error: "", busy: false, asked_ms: -Infinity };
-const redirect = () => `${location.origin}/console/`;
+const redirectUrl = () => `${location.origin}/console/`;
 
-/** The token in the address, as `better-compute dev` prints it. It leaves the address at once. A link from elsewhere
+/** The token in the URL, as `better-compute dev` prints it. It leaves the URL at once. A link from elsewhere
  * must not sign anybody in, so it is taken only from this machine. */
 export function takeTokenFromAddress() {
   const token = /^#token=(\w+)$/.exec(location.hash)?.[1] ?? "";
@@ -21,9 +21,9 @@ export function takeTokenFromAddress() {
 }
 
 /** @param {string} token */
-export const signIn = (token) => attempt(() => ask("/v1/sessions", { method: "POST", token }).then(keep));
+export const signIn = (token) => runStep(() => callApi("/v1/sessions", { method: "POST", token }).then(storeSession));
 
-/** The code of a shop's link in the address. It leaves the address at once. */
+/** The code of a shop's link in the URL. It leaves the URL at once. */
 export function takeLinkFromAddress() {
   const code = /^#link=(\w+)$/.exec(location.hash)?.[1] ?? "";
   if (code) history.replaceState(null, "", location.pathname + location.search);
@@ -34,10 +34,10 @@ export function takeLinkFromAddress() {
  * account of their own. @param {string} code */
 export async function followLink(code) {
   const before = frame.me;
-  const hasWorked = await attempt(async () => {
-    const { token } = await ask("/v1/sessions/link", { method: "POST", body: { code }, token: "none" });
-    const me = await ask("/v1/me", { token });
-    if (before && before.owner !== me.owner) return offerAccount(token, { from: before.owner, to: me.owner });
+  const hasWorked = await runStep(async () => {
+    const { token } = await callApi("/v1/sessions/link", { method: "POST", body: { code }, token: "none" });
+    const me = await callApi("/v1/me", { token });
+    if (before && before.owner !== me.owner) return switchAccountDialog(token, { from: before.owner, to: me.owner });
     session.token = token;
     frame.me = me;
   });
@@ -52,30 +52,30 @@ export async function followLink(code) {
 }
 
 /** @param {string} token @param {{from?: string, to: string}} accounts */
-const offerAccount = (token, { from, to }) =>
+const switchAccountDialog = (token, { from, to }) =>
   formDialog("Switch to another account?", {
     button: "Switch",
     content: () => h("p", null, `You are signed in to the account ${from}. This link is for the account ${to}.`),
-    submit: () => keep({ token }).then(() => location.assign(base)),
+    submit: () => storeSession({ token }).then(() => location.assign(base)),
   });
 
-/** How the last step of signing in stands. @returns {{error: string, busy: boolean}} */
-export const attempted = () => state;
+/** The error of the last step of signing in, and whether one is running. @returns {{error: string, busy: boolean}} */
+export const signInState = () => state;
 
 /** @param {{token: string}} made */
-async function keep({ token }) {
+async function storeSession({ token }) {
   session.token = token;
-  frame.me = await ask("/v1/me");
+  frame.me = await callApi("/v1/me");
 }
 
 const goToIssuer = () =>
-  attempt(async () => {
-    const { url, ...begun } = await ask(OIDC, { method: "POST", body: { redirect: redirect() } });
+  runStep(async () => {
+    const { url, ...begun } = await callApi(OIDC, { method: "POST", body: { redirect: redirectUrl() } });
     sessionStorage.setItem(BEGUN_KEY, JSON.stringify({ ...begun, view: location.pathname + location.search }));
     location.assign(url);
   });
 
-/** Finish a sign-in if the address is the issuer's answer. The code leaves the address at once. */
+/** Finish a sign-in if the URL is the issuer's answer. The code leaves the URL at once. */
 export async function returnFromIssuer() {
   const answer = new URLSearchParams(location.search);
   if (location.pathname !== "/console/" || !(answer.has("code") || answer.has("error"))) return;
@@ -84,26 +84,27 @@ export async function returnFromIssuer() {
   // Otherwise a link could sign its reader in as the link's author, or put the author's words on this page.
   const isOurs = begun !== null && answer.get("state") === begun.state;
   history.replaceState(null, "", isOurs ? begun.view : "/console/");
-  await attempt(async () => {
+  await runStep(async () => {
     if (!isOurs) throw new Error("This sign-in did not begin in this tab. Sign in again.");
     if (answer.has("error")) {
       throw new Error(`The issuer has refused the sign-in: ${answer.get("error_description") ?? answer.get("error")}`);
     }
-    const body = { redirect: redirect(), code: answer.get("code"), nonce: begun.nonce, verifier: begun.verifier };
-    await keep(await ask(OIDC, { method: "POST", body }));
+    const body = { redirect: redirectUrl(), code: answer.get("code"), nonce: begun.nonce, verifier: begun.verifier };
+    await storeSession(await callApi(OIDC, { method: "POST", body }));
   });
 }
 
+/** The host of the single sign-on. Until that is known, this asks the API and returns undefined. */
 function issuer() {
   if (state.issuer === undefined && Date.now() - state.asked_ms > RETRY_MS) {
     state.asked_ms = Date.now();
-    ask(OIDC).then(({ issuer_host }) => state.issuer = issuer_host).then(draw, () => null);
+    callApi(OIDC).then(({ issuer_host }) => state.issuer = issuer_host).then(draw, () => null);
   }
   return state.issuer;
 }
 
 /** Take a step of signing in, and show why it fails. @param {() => Promise<void>} step @returns {Promise<boolean>} */
-async function attempt(step) {
+async function runStep(step) {
   [state.error, state.busy] = ["", true];
   draw();
   try {
@@ -118,10 +119,10 @@ async function attempt(step) {
 
 export const signOut = () => signOutTo(base);
 
-/** @param {string} next the address to show afterwards */
+/** @param {string} next the URL to show afterwards */
 export async function signOutTo(next) {
   const id = frame.me?.session_id;
-  if (id) await ask(`/v1/sessions/${id}`, { method: "DELETE" }).catch(() => null);
+  if (id) await callApi(`/v1/sessions/${id}`, { method: "DELETE" }).catch(() => null);
   session.token = "";
   location.assign(next);
 }

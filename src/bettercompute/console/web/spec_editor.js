@@ -1,12 +1,13 @@
 // @ts-check
-/** A node's spec as JSON beside its diff. It is saved with the generation that was read, so nobody overwrites another. */
-import { ask, read } from "./api.js";
-import { attempt, field, formDialog } from "./dialog.js";
+/** A node's spec as JSON beside its diff. It is saved with the generation that was read, so nobody overwrites
+ * another. */
+import { callApi, read } from "./api.js";
+import { field, formDialog, runAction } from "./dialog.js";
 import { h } from "./dom.js";
 import { keptDrafts } from "./drafts.js";
-import { act, draw, refusal } from "./frame.js";
-import { parsed } from "./inputs.js";
-import { facts, missing, quiet, stateBadge, table, time } from "./lists.js";
+import { draw, guardedButton, whyForbidden } from "./frame.js";
+import { parseJson } from "./inputs.js";
+import { facts, loadingOrError, quiet, stateBadge, table, time } from "./lists.js";
 import { columns, panel } from "./parts.js";
 
 /** @typedef {{text: string, generation: number, spec: any}} Draft the text, and the generation that it began from */
@@ -14,10 +15,10 @@ import { columns, panel } from "./parts.js";
 const OPERATOR = { needs: "operator" };
 /** By node. A draft outlives a look at other views. @type {Map<string, Draft>} */
 const drafts = new Map();
-keptDrafts.add(() => [...drafts.values()].some(({ text, spec }) => text !== written(spec)));
+keptDrafts.add(() => [...drafts.values()].some(({ text, spec }) => text !== asJson(spec)));
 
 /** `access` goes last: its long keys would push the operator's sections out of sight. @param {any} spec */
-function written(spec) {
+function asJson(spec) {
   const { access, ...others } = spec ?? {};
   return JSON.stringify({ ...others, access }, null, 2);
 }
@@ -31,10 +32,11 @@ function editable(id, spec) {
 /** @param {string} id */
 export function specEditor(id) {
   const reading = read(`/v1/nodes/${id}/spec`), current = reading.value;
-  if (!current) return missing(reading);
+  if (!current) return loadingOrError(reading);
   const generation = current.set_generation, spec = editable(id, current.spec), kept = drafts.get(id);
-  const isEdited = kept !== undefined && kept.text !== written(kept.spec);
-  const draft = kept && (isEdited || kept.generation >= generation) ? kept : { text: written(spec), generation, spec };
+  const isEdited = kept !== undefined && kept.text !== asJson(kept.spec);
+  // An unedited draft is replaced when somebody saves a newer generation.
+  const draft = kept && (isEdited || kept.generation >= generation) ? kept : { text: asJson(spec), generation, spec };
   drafts.set(id, draft);
   const { lines, problem } = changes(draft);
   const discard = () => {
@@ -46,7 +48,7 @@ export function specEditor(id) {
       "Spec",
       { lead: "The settings that the node keeps in force." },
       generation
-        ? standing(current)
+        ? statusView(current)
         : quiet('This node has no spec yet. An example: {"daemon": {"log_level": "debug"}}'),
       draft.generation < generation &&
         h(
@@ -56,15 +58,15 @@ export function specEditor(id) {
             "meanwhile. Copy your changes and discard them.",
         ),
       columns(
-        field("Spec as JSON", draft, "text", { rows: 12, readonly: refusal(OPERATOR) !== "" }),
+        field("Spec as JSON", draft, "text", { rows: 12, readonly: whyForbidden(OPERATOR) !== "" }),
         h("div", null, "Changes", lines.length ? diffView(lines) : quiet(problem || "None.")),
       ),
       h(
         "div",
         { class: "actions" },
         lines.length
-          ? act("Save…", OPERATOR, () => saveDialog(id, draft))
-          : h("button", { disabled: true, title: refusal(OPERATOR) }, "Save…"),
+          ? guardedButton("Save…", OPERATOR, () => saveDialog(id, draft))
+          : h("button", { disabled: true, title: whyForbidden(OPERATOR) }, "Save…"),
         h("button", { disabled: !isEdited, onclick: discard }, "Discard"),
       ),
     ),
@@ -73,11 +75,11 @@ export function specEditor(id) {
 }
 
 /** @param {{generation: number, state: string, sections: any[]}} current */
-const standing = ({ generation, state, sections }) =>
+const statusView = ({ generation, state, sections }) =>
   facts({
     [`Generation ${generation}`]: stateBadge(state),
     ...Object.fromEntries(
-      sections.map((one) => [one.section, [one.convergence, one.message].filter(Boolean).join(": ")]),
+      sections.map((entry) => [entry.section, [entry.convergence, entry.message].filter(Boolean).join(": ")]),
     ),
   });
 
@@ -93,7 +95,7 @@ function changes({ text, spec }) {
   try {
     // The API keeps `access` unless the new spec names it.
     const kept = spec?.access ? { access: spec.access } : {};
-    const before = new Set(leaves(spec)), after = new Set(leaves({ ...kept, ...parsed("This", text) }));
+    const before = new Set(leaves(spec)), after = new Set(leaves({ ...kept, ...parseJson("This", text) }));
     const removed = [...before].filter((line) => !after.has(line)),
       added = [...after].filter((line) => !before.has(line));
     return { lines: [...removed.map((line) => `- ${line}`), ...added.map((line) => `+ ${line}`)], problem: "" };
@@ -108,13 +110,13 @@ const diffView = (lines) =>
 
 /** @param {string} id @param {Draft} draft */
 function saveDialog(id, draft) {
-  const body = { spec: parsed("This", draft.text), expected_generation: draft.generation, why: "" };
+  const body = { spec: parseJson("This", draft.text), expected_generation: draft.generation, why: "" };
   formDialog(`Save the spec of ${id}`, {
     button: "Save",
     content: () => [diffView(changes(draft).lines), field("Reason", body, "why", { autofocus: true })],
     submit: async () => {
-      const saved = await ask(`/v1/nodes/${id}/spec`, { method: "PUT", body }), spec = editable(id, saved.spec);
-      drafts.set(id, { text: written(spec), generation: saved.generation, spec });
+      const saved = await callApi(`/v1/nodes/${id}/spec`, { method: "PUT", body }), spec = editable(id, saved.spec);
+      drafts.set(id, { text: asJson(spec), generation: saved.generation, spec });
     },
   });
 }
@@ -127,8 +129,8 @@ const generations = (id, draft) =>
     Changed: ({ changed }) => changed.join(", "),
     Reason: ({ why }) => why,
     "": ({ generation }) =>
-      generation !== draft.generation && act("Open in the editor", {}, () =>
-        attempt(async () =>
-          draft.text = written(editable(id, (await ask(`/v1/nodes/${id}/spec?generation=${generation}`)).spec))
+      generation !== draft.generation && guardedButton("Open in the editor", {}, () =>
+        runAction(async () =>
+          draft.text = asJson(editable(id, (await callApi(`/v1/nodes/${id}/spec?generation=${generation}`)).spec))
         )),
   });

@@ -1,11 +1,11 @@
 // @ts-check
 /** Spread groups, for the console and the portal: their table, and the dialogs that add, remove and join one. */
-import { ask } from "./api.js";
+import { callApi } from "./api.js";
 import { checkbox, choice, field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { offer } from "./frame.js";
-import { pathOf } from "./instance_dialog.js";
-import { query, quiet, readAll, table } from "./lists.js";
+import { buttonIfAllowed } from "./frame.js";
+import { instancePath } from "./instance_dialog.js";
+import { quiet, readAllPages, table, withQuery } from "./lists.js";
 
 /** @typedef {{name: string, shares_host: boolean, node_id: string | null}} Member */
 /** @typedef {Record<string, any>} Values */
@@ -14,7 +14,7 @@ const PATH = "/v1/spread-groups", EVERY_MS = 30_000;
 export const PURPOSE = "The members of a spread group run on different hosts, so a host's failure stops only one.";
 
 /** @param {string} owner */
-export const readGroups = (owner) => readAll(query(PATH, { owner }), EVERY_MS);
+export const readGroups = (owner) => readAllPages(withQuery(PATH, { owner }), EVERY_MS);
 
 /** @param {Member[]} members */
 const names = (members) => members.map(({ name, node_id }) => node_id ? `${name} (${node_id})` : name).join(", ");
@@ -23,16 +23,16 @@ const names = (members) => members.map(({ name, node_id }) => node_id ? `${name}
 export const spreadText = ({ spread, members }) =>
   spread
     ? "No host is shared"
-    : `${names(members.filter((/** @type {Member} */ one) => one.shares_host))} share a host`;
+    : `${names(members.filter((/** @type {Member} */ member) => member.shares_host))} share a host`;
 
-/** @param {Values[]} groups @param {Parameters<typeof offer>[1]} right to remove one */
+/** @param {Values[]} groups @param {Parameters<typeof buttonIfAllowed>[1]} right to remove one */
 export const groupTable = (groups, right) =>
   table(groups, "group_id", {
     Name: ({ name, title }) => h("b", { class: "anywhere" }, title || name),
     Policy: ({ soft }) => soft ? "Soft" : "Strict",
     Members: ({ members }) => names(members) || "None",
     Status: (group) => h(group.spread ? "span" : "b", null, spreadText(group)),
-    "": (group) => !group.members.length && offer("Remove…", right, () => removeGroupDialog(group)),
+    "": (group) => !group.members.length && buttonIfAllowed("Remove…", right, () => removeGroupDialog(group)),
   });
 
 /** @param {Values} values @param {Values[]} groups */
@@ -56,7 +56,7 @@ export function addGroupDialog(owner, onAdded) {
     ],
     isReady: () => values.name.trim() !== "",
     async submit(key) {
-      const added = await ask(PATH, { method: "POST", body: { ...values, name: values.name.trim(), owner }, key });
+      const added = await callApi(PATH, { method: "POST", body: { ...values, name: values.name.trim(), owner }, key });
       onAdded?.(added);
     },
   });
@@ -67,7 +67,7 @@ const removeGroupDialog = ({ group_id, name, title }) =>
   formDialog(`Remove the group ${title || name}`, {
     button: "Remove group",
     content: () => h("p", null, "It has no members."),
-    submit: () => ask(`${PATH}/${group_id}`, { method: "DELETE" }),
+    submit: () => callApi(`${PATH}/${group_id}`, { method: "DELETE" }),
   });
 
 /** @param {any} instance @param {Values[]} groups */
@@ -76,6 +76,6 @@ export function joinGroupDialog(instance, groups) {
   formDialog("Change the spread group", {
     button: "Save",
     content: () => [groupChoice(values, groups), quiet("Nothing restarts or migrates.")],
-    submit: (key) => ask(pathOf(instance), { method: "PATCH", body: values, key }),
+    submit: (key) => callApi(instancePath(instance), { method: "PATCH", body: values, key }),
   });
 }

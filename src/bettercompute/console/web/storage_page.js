@@ -1,20 +1,31 @@
 // @ts-check
 /** The storage pools, their volumes and deleted disks, and which hosts were fenced from them and why. */
-import { ask } from "./api.js";
+import { callApi } from "./api.js";
 import { customerLink, customerName } from "./customer_names.js";
-import { checkbox, field, fields, formDialog } from "./dialog.js";
+import { checkbox, field, fieldRow, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { mainOffer, offer, refusal } from "./frame.js";
-import { bytes, entries } from "./inputs.js";
-import { nodeLink, nodeLinks, pages, quiet, readAll, stateBadge, table, tabs, time, withCode } from "./lists.js";
-import { badge, emptyState, loaded, notice, pageHead, panel } from "./parts.js";
+import { buttonIfAllowed, isAllowed, mainButtonIfAllowed } from "./frame.js";
+import { parseBytes, splitList } from "./inputs.js";
+import {
+  nodeLink,
+  nodeLinks,
+  pagedList,
+  quiet,
+  readAllPages,
+  stateBadge,
+  table,
+  tabs,
+  time,
+  withCode,
+} from "./lists.js";
+import { badge, emptyState, notice, pageHead, panel, whenLoaded } from "./parts.js";
 import { shellLine } from "./run_request.js";
 import { volumesPanel } from "./volumes.js";
 import { capitalized, exactDuration, exactSize, size } from "./words.js";
 
 /** @typedef {Record<string, any>} Values */
 
-const ADMIN = { needs: "admin", whole: true };
+const ADMIN = { needs: "admin", unscoped: true };
 const NO_POOL = "All disks are local to their hosts. A pool on Ceph adds volumes, and failover when a host dies.";
 /** @type {Record<string, [import("./parts.js").Tone, string]>} */
 const FULLNESS = {
@@ -25,21 +36,21 @@ const FULLNESS = {
 };
 
 export function storagePage() {
-  const reading = readAll("/v1/pools"), add = mainOffer("Add a pool…", ADMIN, () => poolDialog(null));
+  const reading = readAllPages("/v1/pools"), add = mainButtonIfAllowed("Add a pool…", ADMIN, () => poolDialog(null));
   /** @param {Values[]} pools */
   const view = (pools) =>
     pools.length === 0 ? panel("", {}, emptyState("disc", "No storage pools", NO_POOL, add)) : tabs({
       Pools: () => [pools.map(problemsOf), panel("Storage pools", {}, poolsView(pools)), fencesPanel()],
-      Volumes: () => [volumesPanel({}), !refusal(ADMIN) && deletedDisks()],
+      Volumes: () => [volumesPanel({}), isAllowed(ADMIN) && deletedDisks()],
     });
-  return [pageHead("Storage", { actions: Boolean(reading.value?.length) && add }), loaded(reading, view)];
+  return [pageHead("Storage", { actions: Boolean(reading.value?.length) && add }), whenLoaded(reading, view)];
 }
 
 const fencesPanel = () =>
   panel(
     "Fenced hosts",
     { lead: "A dead host is fenced: Ceph locks it out, so that its VMs can restart on other hosts." },
-    pages("/v1/fences?limit=50", "No host has been fenced.", fencesView),
+    pagedList("/v1/fences?limit=50", "No host has been fenced.", fencesView),
   );
 
 /** @param {Values} pool */
@@ -48,7 +59,7 @@ const problemsOf = (pool) =>
     "warn",
     h("b", null, `The pool ${pool.name} needs attention.`),
     pool.problems.map((/** @type {string} */ text) => h("p", null, withCode(capitalized(text)))),
-    offer("Change the pool…", ADMIN, () => poolDialog(pool)),
+    buttonIfAllowed("Change the pool…", ADMIN, () => poolDialog(pool)),
   );
 
 /** @param {{node_id: string, connected: boolean, fenced?: boolean}[]} nodes */
@@ -75,7 +86,7 @@ const poolsView = (pools) =>
     Failover: ({ failover, failover_wait_ms }) => failover ? `After ${exactDuration(failover_wait_ms)}` : "Off",
     "Storage agents": ({ agents }) => members(agents),
     Hosts: ({ hosts }) => members(hosts),
-    "": (pool) => offer("Change…", ADMIN, () => poolDialog(pool)),
+    "": (pool) => buttonIfAllowed("Change…", ADMIN, () => poolDialog(pool)),
   });
 
 /** @param {Values | null} pool null: a new one */
@@ -87,11 +98,15 @@ function poolDialog(pool) {
     size: pool ? exactSize(pool.size_bytes) : "",
     failover: pool?.failover ?? false,
   };
-  const body = () => ({ agents: entries(values.agents), size_bytes: bytes(values.size), failover: values.failover });
+  const body = () => ({
+    agents: splitList(values.agents),
+    size_bytes: parseBytes(values.size),
+    failover: values.failover,
+  });
   formDialog(pool ? `Change the pool ${pool.name}` : "Add a storage pool", {
     button: pool ? "Save" : "Add",
     content: () => [
-      !pool && fields(
+      !pool && fieldRow(
         field("Name", values, "name", { required: true, placeholder: "e.g. fast" }),
         field("Existing RBD pool in Ceph", values, "ceph_pool", { required: true, placeholder: "e.g. vms" }),
       ),
@@ -103,7 +118,7 @@ function poolDialog(pool) {
       checkbox("Failover: fence a dead host, and restart its VMs on others", values, "failover"),
     ],
     submit: (key) =>
-      pool ? ask(`/v1/pools/${pool.name}`, { method: "PATCH", body: body() }) : ask("/v1/pools", {
+      pool ? callApi(`/v1/pools/${pool.name}`, { method: "PATCH", body: body() }) : callApi("/v1/pools", {
         method: "POST",
         body: { ...body(), name: values.name.trim(), ceph_pool: values.ceph_pool.trim() },
         key,
@@ -115,7 +130,7 @@ function poolDialog(pool) {
 const instanceLink = (id, name) => h("a", { class: "link", href: `/console/instances/${id}` }, name || id);
 
 /** @param {{instance_id: string, name: string, node_id: string | null, message: string}} instance */
-const whereTo = ({ instance_id, name, node_id, message }) =>
+const failoverLine = ({ instance_id, name, node_id, message }) =>
   h(
     "div",
     null,
@@ -130,7 +145,7 @@ const fencesView = (fences) =>
     Status: ({ state }) => stateBadge(state),
     Since: ({ begun_at, fenced_at, lifted_at }) => time(lifted_at ?? fenced_at ?? begun_at),
     Reason: ({ why, forced_by }) => forced_by ? `Forced by ${forced_by}: ${why}` : why,
-    VMs: ({ instances }) => instances.map(whereTo),
+    VMs: ({ instances }) => instances.map(failoverLine),
     Note: ({ message }) => withCode(message),
   });
 
@@ -138,7 +153,7 @@ const deletedDisks = () =>
   panel(
     "Deleted disks",
     { lead: "A pool keeps a deleted disk for a day, unless it needs the space." },
-    loaded(readAll("/v1/deleted-disks"), (disks) =>
+    whenLoaded(readAllPages("/v1/deleted-disks"), (disks) =>
       disks.length === 0 ? quiet("No deleted disks.") : table(disks, "disk_id", {
         Disk: ({ volume }) =>
           volume ?? "Root disk",
@@ -147,7 +162,7 @@ const deletedDisks = () =>
         Size: ({ size_bytes }) => size(size_bytes),
         Pool: ({ pool }) => pool,
         Deleted: ({ deleted_at }) => time(deleted_at),
-        "": (disk) => offer("Undelete…", ADMIN, () => undeleteDialog(disk)),
+        "": (disk) => buttonIfAllowed("Undelete…", ADMIN, () => undeleteDialog(disk)),
       })),
   );
 
@@ -170,6 +185,6 @@ function undeleteDialog({ disk_id, volume, instance_name, owner }) {
         ...["better-compute", "volumes", "undelete", disk_id, values.name.trim() || "NAME"],
         ...values.over_quota ? ["--over-quota"] : [],
       ]),
-    submit: (key) => ask(`/v1/deleted-disks/${disk_id}/undelete`, { method: "POST", body: values, key }),
+    submit: (key) => callApi(`/v1/deleted-disks/${disk_id}/undelete`, { method: "POST", body: values, key }),
   });
 }

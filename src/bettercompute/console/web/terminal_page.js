@@ -4,10 +4,10 @@ import { h, render } from "./dom.js";
 import { openScreen } from "./terminal_screen.js";
 import { SIGNED_OUT, Tunnel } from "./tunnel.js";
 
-const asked = new URLSearchParams(location.search);
-const node = asked.get("node")?.trim() ?? "",
-  isLogs = asked.has("logs"),
-  isRoot = ["", "1", "true"].includes(asked.get("root") ?? "no");
+const params = new URLSearchParams(location.search);
+const node = params.get("node")?.trim() ?? "",
+  isLogs = params.has("logs"),
+  isRoot = ["", "1", "true"].includes(params.get("root") ?? "no");
 const title = `${isLogs ? "Logs of" : "Terminal on"} ${node || "no node"}${isRoot ? " as root" : ""}`;
 const request = {
   op: "exec",
@@ -37,26 +37,26 @@ function paint() {
       isSecureContext ? null : h("span", { class: "alarm" }, "not encrypted"),
       h("span", { role: "status", class: state === "no connection" ? "alarm" : "quiet" }, state),
     ),
-    h("main", { own: true }),
-    tunnel?.ending && lastLine(tunnel.ending),
+    h("main", { keepChildren: true }),
+    tunnel?.endMessage && endFooter(tunnel.endMessage),
   );
 }
 
 function controls() {
-  const onchange = (/** @type {any} */ event) => screen?.announceOutput(event.target.checked);
+  const onchange = (/** @type {any} */ event) => terminal?.announceOutput(event.target.checked);
   return [
     h("span", { class: "quiet hint" }, "Ctrl+Shift+C copies · Ctrl+. moves the focus out"),
     h("label", { class: "quiet" }, h("input", { type: "checkbox", onchange }), "Screen reader"),
   ];
 }
 
-/** It stands outside the screen, where no program can imitate or erase it. @param {string} ending */
-function lastLine(ending) {
+/** It stands outside the screen, where no program can imitate or erase it. @param {string} endMessage */
+function endFooter(endMessage) {
   return h(
     "footer",
     { mounted: (/** @type {HTMLElement} */ footer) => footer.querySelector("button")?.focus() },
-    sentence(ending),
-    ending === SIGNED_OUT && h("a", { href: "/console/", target: "_blank" }, "Sign in"),
+    sentence(endMessage),
+    endMessage === SIGNED_OUT && h("a", { href: "/console/", target: "_blank" }, "Sign in"),
     h("button", { type: "button", class: "main", onclick: connect }, "Reconnect"),
   );
 }
@@ -67,10 +67,10 @@ function sentence(text) {
 }
 
 function connect() {
-  if (!screen) return;
-  screen.begin();
-  tunnel = new Tunnel(`/v1/nodes/${encodeURIComponent(node)}`, { ...request, terminal: screen.size }, {
-    output: (data) => screen.write(data),
+  if (!terminal) return;
+  terminal.begin();
+  tunnel = new Tunnel(`/v1/nodes/${encodeURIComponent(node)}`, { ...request, terminal: terminal.size }, {
+    output: (data) => terminal.write(data),
     changed: () => {
       // The size may have changed while the tunnel opened.
       sendSize();
@@ -81,7 +81,7 @@ function connect() {
 }
 
 function sendSize() {
-  if (screen) tunnel?.resize(screen.size);
+  if (terminal) tunnel?.resize(terminal.size);
 }
 
 // Ctrl+W erases a word in a shell, and closes the tab in a browser.
@@ -91,12 +91,12 @@ addEventListener("beforeunload", (event) => {
 
 paint();
 const main = /** @type {HTMLElement} */ (document.querySelector("main"));
-const screen = !node ? null : await openScreen(main, {
+const terminal = !node ? null : await openScreen(main, {
   input: (data) => tunnel?.write(data),
   resized: sendSize,
   left: () => document.querySelector("a")?.focus(),
 });
-if (screen) connect();
+if (terminal) connect();
 else if (!node) render(main, sentence("The address names no node: end it with `?node=ID`."));
 else {
   // The name comes from a link, and people paste this into a shell.

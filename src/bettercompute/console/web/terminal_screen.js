@@ -1,5 +1,5 @@
 // @ts-check
-/** xterm.js as this page needs it: within the policy, as large as its place, and never far behind the program. */
+/** xterm.js, adapted to obey the Content Security Policy, fill its element, and never lag far behind the program. */
 
 const SCROLLBACK_LINES = 10_000;
 // A WebSocket cannot make its sender wait. Beyond this, the oldest output is dropped, so that Ctrl+C acts at once.
@@ -12,7 +12,8 @@ const ERASE = "\x18\x1bc";
 
 let areStylesRouted = false;
 
-/** @typedef {{input: (data: Uint8Array) => void, resized: () => void, left: () => void}} Listener */
+/** `left`: the user has pressed Ctrl+. to move the focus out.
+ * @typedef {{input: (data: Uint8Array) => void, resized: () => void, left: () => void}} Listener */
 
 /** Return null if this installation has no xterm.js. @param {HTMLElement} place @param {Listener} listener */
 export async function openScreen(place, listener) {
@@ -57,7 +58,7 @@ export class TerminalScreen {
   constructor(xterm, { input, resized, left }) {
     this.#xterm = xterm;
     xterm.onData((/** @type {string} */ text) => input(new TextEncoder().encode(text)));
-    xterm.onBinary((/** @type {string} */ bytes) => input(Uint8Array.from(bytes, (one) => one.charCodeAt(0))));
+    xterm.onBinary((/** @type {string} */ bytes) => input(Uint8Array.from(bytes, (char) => char.charCodeAt(0))));
     xterm.onResize(resized);
     xterm.attachCustomKeyEventHandler((/** @type {KeyboardEvent} */ event) => {
       if (event.type !== "keydown" || !event.ctrlKey || event.altKey) return true;

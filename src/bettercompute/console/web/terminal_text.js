@@ -5,7 +5,7 @@
  * can hide text, make a link or reach further than the text is long. */
 
 /** @typedef {{color?: string, backgroundColor?: string, fontWeight?: string, fontStyle?: string, textDecoration?: string}} Style */
-/** @typedef {{text: string, style: Style}} Piece */
+/** @typedef {{text: string, style: Style}} Span */
 
 // A control sequence, a string such as a title or a link, another escape, or one character.
 // deno-lint-ignore no-control-regex
@@ -30,14 +30,15 @@ const STYLES = {
 /** Every property, so that a piece drawn in the place of another keeps nothing of it. @type {Style} */
 const PLAIN = { color: "", backgroundColor: "", fontWeight: "", fontStyle: "", textDecoration: "" };
 
-/** @param {string} written @returns {Piece[]} */
-export function screenOf(written) {
-  /** @type {Piece[][]} */ const lines = [[]];
+/** @param {string} written @returns {Span[]} */
+export function renderTerminal(written) {
+  /** @type {Span[][]} */ const lines = [[]];
   let row = 0, column = 0, style = PLAIN, blanksLeft = written.length + 200;
   for (const [token, parameters, command] of written.matchAll(TOKEN)) {
     const line = lines[row];
     if (command === "m") style = styled(style, parameters);
     else if (command) {
+      // K erases. A and F move up, B and E down, C right, D left, and G to a column. E and F also return to column 0.
       const given = parseInt(parameters) || 0, count = Math.max(1, given);
       if (command === "K") line.length = given ? 0 : Math.min(line.length, column);
       if ("AF".includes(command)) row = Math.max(0, row - count);
@@ -56,7 +57,7 @@ export function screenOf(written) {
     }
   }
   if (!lines.at(-1)?.length) lines.pop();
-  /** @type {Piece[]} */ const pieces = [];
+  /** @type {Span[]} */ const pieces = [];
   for (const cell of lines.flatMap((line, index) => index ? [{ text: "\n", style: PLAIN }, ...line] : line)) {
     const last = pieces.at(-1);
     if (last?.style === cell.style) last.text += cell.text;
@@ -70,6 +71,7 @@ function styled(style, parameters) {
   const codes = parameters.replaceAll("::", ":").split(/[;:]/).map(Number).values();
   const next = () => codes.next().value || 0;
   for (const code of codes) {
+    // 30-37 and 90-97 colour the text, 40-47 and 100-107 its ground. 38 and 48 are followed by an index or by RGB.
     const property = code >= 40 && code < 50 || code >= 100 ? "backgroundColor" : "color";
     /** @type {string | undefined} */ let colour;
     if (code === 38 || code === 48) colour = next() === 5 ? indexed(next()) : `rgb(${next()} ${next()} ${next()})`;

@@ -1,6 +1,6 @@
 // @ts-check
 /** The browser's end of a tunnel. See docs/internals/protocol-tunnels.md, "A client of your own". */
-import { ask, session } from "./api.js";
+import { callApi, session } from "./api.js";
 import { ALIVE, DATA_BYTES_MAX, decodeFrame, encodeData, encodeResize } from "./tunnel_frames.js";
 
 export const SIGNED_OUT = "You are not signed in, or your session has ended.";
@@ -10,7 +10,7 @@ export class Tunnel {
   /** @type {"connecting" | "live" | "no connection" | "ended"} */
   state = "connecting";
   /** Why it ended, as a sentence. */
-  ending = "";
+  endMessage = "";
   /** The reason with which the other side ended it; empty for an orderly end. @type {string | undefined} */
   reason;
   #socket;
@@ -25,6 +25,7 @@ export class Tunnel {
     socket.binaryType = "arraybuffer";
     socket.onopen = () => socket.send(JSON.stringify(request));
     socket.onmessage = ({ data }) => this.#receive(new Uint8Array(data));
+    // Without a protocol, the upgrade was refused.
     socket.onclose = async () => this.#end(socket.protocol ? LOST : await explainRefusal(path));
     this.#socket = socket;
     this.#listener = listener;
@@ -75,29 +76,29 @@ export class Tunnel {
       if (closed.reason) return this.#end(closed.message || closed.reason);
       return this.#end(`The program ended with exit code ${closed.exit_code}. ${closed.message || ""}`.trim());
     }
-    this.#become("live");
+    this.#setState("live");
     if (data) this.#listener.output(data);
   }
 
-  /** Show life, and look for the API's: a script does not see the pings of a WebSocket. */
+  /** Send a keep-alive, and probe the API with a request, because a script does not see the pings of a WebSocket. */
   async #tick() {
     if (!this.isOpen) return;
     this.#send(ALIVE);
-    const status = await ask("/v1/me").then(() => 200, (failure) => failure.status);
+    const status = await callApi("/v1/me").then(() => 200, (failure) => failure.status);
     if (status === 401) this.#end(SIGNED_OUT);
-    else this.#become(status ? "live" : "no connection");
+    else this.#setState(status ? "live" : "no connection");
   }
 
   /** The first reason counts. @param {string} sentence */
   #end(sentence) {
-    this.ending ||= sentence;
+    this.endMessage ||= sentence;
     this.#clock.terminate();
     this.#socket.close();
-    this.#become("ended");
+    this.#setState("ended");
   }
 
   /** @param {Tunnel["state"]} state */
-  #become(state) {
+  #setState(state) {
     if (this.state === state || this.state === "ended") return;
     this.state = state;
     this.#listener.changed();
@@ -107,11 +108,11 @@ export class Tunnel {
 /** Browsers hide the answer to a refused upgrade, so ordinary requests find the reason. @param {string} path */
 async function explainRefusal(path) {
   try {
-    const { node_id, lock, revoked, quarantined } = await ask(path);
+    const { node_id, lock, revoked, quarantined } = await callApi(path);
     if (revoked || quarantined) return `The identity of ${node_id} is revoked. Its page says why.`;
     if (lock) return `${node_id} is locked by ${lock.by} (${lock.reason}). An operator can unlock it on its page.`;
-    // This is refused too: for the token's rights, or else with what a proxy must pass.
-    await ask(`${path}/tunnel`);
+    // This plain GET fails too. Its error names the missing right, or else what a proxy must pass on.
+    await callApi(`${path}/tunnel`);
     return LOST;
   } catch (failure) {
     const { status, message } = /** @type {import("./api.js").Failure} */ (failure);

@@ -1,6 +1,6 @@
 // @ts-check
 /** What the console and the portal share about volumes: their states, and the dialogs that need no price. */
-import { ask } from "./api.js";
+import { callApi } from "./api.js";
 import { choice, field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { wording } from "./instance_dialog.js";
@@ -17,16 +17,16 @@ const TONES = { detached: "plain", attached: "good", failed: "bad" };
 export const volumeBadge = ({ state }) => badge(TONES[state] ?? "busy", capitalized(state));
 
 /** @param {Values} volume */
-export const pathOf = ({ volume_id }) => `/v1/volumes/${volume_id}`;
+export const volumePath = ({ volume_id }) => `/v1/volumes/${volume_id}`;
 
 /** @param {Values} volume @returns {string} */
 export const nameOf = ({ title, name }) => title || name;
 
 /** @param {Values} volume @param {object} body */
-export const relabel = (volume, body) => ask(`${pathOf(volume)}/labels`, { method: "PATCH", body });
+export const relabel = (volume, body) => callApi(`${volumePath(volume)}/labels`, { method: "PATCH", body });
 
 /** @param {Values[]} instances */
-export const optionsOf = (instances) => instances.map((one) => ({ value: one.instance_id, text: wording.nameOf(one) }));
+export const optionsOf = (instances) => instances.map((vm) => ({ value: vm.instance_id, text: wording.nameOf(vm) }));
 
 /** @param {Values} volume */
 export function renameDialog(volume) {
@@ -48,7 +48,7 @@ export function attachDialog(volume, instances, command) {
       h("p", null, "Nothing restarts. Linux finds the volume at ", inlineCopy(volume.device)),
     ],
     command: command && (() => command("attach", values.instance)),
-    submit: (key) => ask(`${pathOf(volume)}/attach`, { method: "POST", body: values, key }),
+    submit: (key) => callApi(`${volumePath(volume)}/attach`, { method: "POST", body: values, key }),
   });
 }
 
@@ -61,7 +61,7 @@ export const detachDialog = (volume, command) =>
       h("p", null, `It keeps its data and is still billed. New backups of the ${wording.noun} will not include it.`),
     ],
     command: command && (() => command("detach")),
-    submit: (key) => ask(`${pathOf(volume)}/detach`, { method: "POST", key }),
+    submit: (key) => callApi(`${volumePath(volume)}/detach`, { method: "POST", key }),
   });
 
 /** @param {Values} volume @param {Command} [command] */
@@ -71,5 +71,5 @@ export const deleteDialog = (volume, command) =>
     destroys: () => true,
     content: () => h("p", null, h("b", null, "Everything on it is lost."), " Any charge for it ends now."),
     command: command && (() => command("delete")),
-    submit: () => ask(pathOf(volume), { method: "DELETE" }),
+    submit: () => callApi(volumePath(volume), { method: "DELETE" }),
   });

@@ -1,15 +1,15 @@
 // @ts-check
 /** Volumes, for the staff: those of an instance, of a customer, or all. */
-import { ask } from "./api.js";
+import { callApi } from "./api.js";
 import { customerLink, customerName } from "./customer_names.js";
-import { attempt, checkbox, choice, field, fields, formDialog } from "./dialog.js";
+import { checkbox, choice, field, fieldRow, formDialog, runAction } from "./dialog.js";
 import { h } from "./dom.js";
-import { offer, refusal } from "./frame.js";
-import { bytes } from "./inputs.js";
+import { buttonIfAllowed, whyForbidden } from "./frame.js";
+import { parseBytes } from "./inputs.js";
 import { isGone, OPERATOR } from "./instance_dialog.js";
 import "./instance_wording.js";
-import { missing, pages, query, quiet, readAll, table, withCode } from "./lists.js";
-import { loaded, panel } from "./parts.js";
+import { loadingOrError, pagedList, quiet, readAllPages, table, withCode, withQuery } from "./lists.js";
+import { panel, whenLoaded } from "./parts.js";
 import { shellLine } from "./run_request.js";
 import {
   attachDialog,
@@ -17,9 +17,9 @@ import {
   detachDialog,
   nameOf,
   optionsOf,
-  pathOf,
   renameDialog,
   volumeBadge,
+  volumePath,
 } from "./volume_dialogs.js";
 import { exactSize, size } from "./words.js";
 
@@ -30,10 +30,10 @@ const PURPOSE = "A volume is a disk in a storage pool. It outlives VMs, and is b
 
 /** A token with a label scope cannot read the pools. @returns {string[] | undefined} */
 export const poolNames = () =>
-  refusal({ whole: true }) ? [] : readAll("/v1/pools", POOLS_EVERY_MS).value?.map(({ name }) => name);
+  whyForbidden({ unscoped: true }) ? [] : readAllPages("/v1/pools", POOLS_EVERY_MS).value?.map(({ name }) => name);
 
-/** An empty owner stands for what has none. @param {string} noun @param {string} owner */
-const readOwned = (noun, owner) => readAll(`/v1/${noun}?${new URLSearchParams({ owner })}`);
+/** An empty owner selects what belongs to no customer. @param {string} noun @param {string} owner */
+const readOwned = (noun, owner) => readAllPages(`/v1/${noun}?${new URLSearchParams({ owner })}`);
 
 /** @param {Values} instance */
 const takesVolumes = (instance) => instance.takes_volumes && !isGone(instance) && instance.state !== "importing";
@@ -47,10 +47,10 @@ const fits = (volume, instance) => takesVolumes(instance) && instance.pool === v
 export function volumesPanel({ instance, owner = instance?.owner }) {
   if (instance && !instance.takes_volumes) return null;
   const canCreate = instance ? takesVolumes(instance) : Boolean(poolNames()?.length);
-  const actions = canCreate && offer("Create a volume…", OPERATOR, () => createDialog(owner, instance));
-  /** @param {Values} one */
-  const belongs = (one) =>
-    !instance || one.instance_id === instance.instance_id || !one.instance_id && fits(one, instance);
+  const actions = canCreate && buttonIfAllowed("Create a volume…", OPERATOR, () => createDialog(owner, instance));
+  /** @param {Values} volume */
+  const belongs = (volume) =>
+    !instance || volume.instance_id === instance.instance_id || !volume.instance_id && fits(volume, instance);
   /** @param {Values[]} all */
   function view(all) {
     const volumes = all.filter(belongs).sort((a, b) => nameOf(a).localeCompare(nameOf(b), "en", { numeric: true }));
@@ -60,24 +60,24 @@ export function volumesPanel({ instance, owner = instance?.owner }) {
     "Volumes",
     { lead: PURPOSE, actions },
     owner === undefined
-      ? pages("/v1/volumes?limit=50", "No volumes.", view)
-      : loaded(readOwned("volumes", owner), view),
+      ? pagedList("/v1/volumes?limit=50", "No volumes.", view)
+      : whenLoaded(readOwned("volumes", owner), view),
   );
 }
 
 /** @param {Values[]} volumes @param {{owner?: string, instance?: Values}} whose */
 const volumeTable = (volumes, { owner, instance }) =>
   table(volumes, "volume_id", {
-    Name: (one) => h("span", { class: "anywhere", title: one.name }, nameOf(one)),
-    ...owner === undefined && { Customer: (/** @type {Values} */ one) => customerLink(one.owner) },
+    Name: (volume) => h("span", { class: "anywhere", title: volume.name }, nameOf(volume)),
+    ...owner === undefined && { Customer: (/** @type {Values} */ volume) => customerLink(volume.owner) },
     Size: ({ size_bytes }) => size(size_bytes),
-    Status: (one) => [volumeBadge(one), one.message && quiet(withCode(one.message))],
+    Status: (volume) => [volumeBadge(volume), volume.message && quiet(withCode(volume.message))],
     ...!instance && {
       VM: (/** @type {Values} */ { instance_id, instance_name }) =>
         instance_id && h("a", { class: "link wraps", href: `/console/instances/${instance_id}` }, instance_name),
       Pool: (/** @type {Values} */ { pool }) => pool,
     },
-    "": (one) => buttons(one, instance),
+    "": (volume) => buttons(volume, instance),
   });
 
 /** @param {Values} volume @returns {import("./volume_dialogs.js").Command} */
@@ -86,16 +86,16 @@ const commandOf = ({ volume_id }) => (verb, ...words) =>
 
 /** @param {Values} volume @param {Values} [instance] */
 function buttons(volume, instance) {
-  const isFree = !volume.instance_id, isThere = volume.state !== "failed", command = commandOf(volume);
-  const attach = () => instance ? attachDialog(volume, [instance], command) : attempt(() => chooseInstance(volume));
+  const isDetached = !volume.instance_id, isUsable = volume.state !== "failed", command = commandOf(volume);
+  const attach = () => instance ? attachDialog(volume, [instance], command) : runAction(() => chooseInstance(volume));
   return volume.state !== "detaching" && h(
     "div",
     { class: "acts wraps" },
-    isThere && isFree && offer("Attach…", OPERATOR, attach),
-    !isFree && offer("Detach…", OPERATOR, () => detachDialog(volume, command)),
-    isThere && offer("Grow…", OPERATOR, () => growDialog(volume)),
-    offer("Rename…", OPERATOR, () => renameDialog(volume)),
-    isFree && offer("Delete…", OPERATOR, () => deleteDialog(volume, command)),
+    isUsable && isDetached && buttonIfAllowed("Attach…", OPERATOR, attach),
+    !isDetached && buttonIfAllowed("Detach…", OPERATOR, () => detachDialog(volume, command)),
+    isUsable && buttonIfAllowed("Grow…", OPERATOR, () => growDialog(volume)),
+    buttonIfAllowed("Rename…", OPERATOR, () => renameDialog(volume)),
+    isDetached && buttonIfAllowed("Delete…", OPERATOR, () => deleteDialog(volume, command)),
   );
 }
 
@@ -103,8 +103,8 @@ function buttons(volume, instance) {
 async function chooseInstance(volume) {
   const path = `/v1/instances?${new URLSearchParams({ owner: volume.owner, limit: "500" })}`, targets = [];
   for (let after = ""; after !== null;) {
-    const { items, next } = await ask(query(path, { after }));
-    targets.push(...items.filter((/** @type {Values} */ one) => fits(volume, one)));
+    const { items, next } = await callApi(withQuery(path, { after }));
+    targets.push(...items.filter((/** @type {Values} */ vm) => fits(volume, vm)));
     after = next;
   }
   if (!targets.length) {
@@ -129,22 +129,22 @@ function createDialog(owner, instance) {
   };
   const body = () => ({
     name: values.name.trim(),
-    size_bytes: bytes(values.size),
+    size_bytes: parseBytes(values.size),
     owner: values.owner.trim() || undefined,
     ...values.instance ? { instance: values.instance } : { pool: values.pool },
     over_quota: values.over_quota,
   });
-  /** @param {string} whose */
-  function targetChoice(whose) {
-    const reading = readOwned("instances", whose), targets = reading.value?.filter(takesVolumes);
-    if (!targets) return missing(reading);
+  /** @param {string} account */
+  function targetChoice(account) {
+    const reading = readOwned("instances", account), targets = reading.value?.filter(takesVolumes);
+    if (!targets) return loadingOrError(reading);
     return choice("Attach to", values, "instance", [{ value: "", text: "No VM" }, ...optionsOf(targets)]);
   }
   const target = instance?.name ?? (owner && customerName(owner));
   formDialog(target ? `Create a volume for ${target}` : "Create a volume", {
     button: "Create",
     content: () => [
-      fields(
+      fieldRow(
         field("Name", values, "name", { maxlength: 63, placeholder: "e.g. data" }),
         field("Size", values, "size", { placeholder: "e.g. 100GiB" }),
       ),
@@ -163,14 +163,14 @@ function createDialog(owner, instance) {
         ...values.owner.trim() ? ["--owner", values.owner.trim()] : [],
         ...values.over_quota ? ["--over-quota"] : [],
       ]),
-    submit: (key) => ask("/v1/volumes", { method: "POST", body: body(), key }),
+    submit: (key) => callApi("/v1/volumes", { method: "POST", body: body(), key }),
   });
 }
 
 /** @param {Values} volume */
 function growDialog(volume) {
   const values = { size: exactSize(volume.size_bytes), over_quota: false };
-  const body = () => ({ size_bytes: bytes(values.size), over_quota: values.over_quota });
+  const body = () => ({ size_bytes: parseBytes(values.size), over_quota: values.over_quota });
   formDialog(`Grow ${nameOf(volume)}`, {
     button: "Grow",
     content: () => [
@@ -182,6 +182,6 @@ function growDialog(volume) {
     isReady: () => values.size.trim() !== exactSize(volume.size_bytes),
     command: () =>
       commandOf(volume)("grow", "--size", values.size.trim(), ...values.over_quota ? ["--over-quota"] : []),
-    submit: (key) => ask(`${pathOf(volume)}/grow`, { method: "POST", body: body(), key }),
+    submit: (key) => callApi(`${volumePath(volume)}/grow`, { method: "POST", body: body(), key }),
   });
 }

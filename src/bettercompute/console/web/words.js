@@ -1,13 +1,13 @@
 // @ts-check
 /** Numbers, times and states in words. */
-import { wall, zone } from "./zone.js";
+import { wallClock, zone } from "./zone.js";
 
 const DAY_MS = 86_400_000;
 /** The reader's locale. Some browsers on Linux report one that `Intl` refuses, such as "en-US@posix". */
 export const LOCALE = navigator.language.match(/^[a-z]{2,3}(-[A-Z][a-z]{3})?(-[A-Z]{2}|-\d{3})?\b/)?.[0] ?? "en-GB";
 const NUMBER = new Intl.NumberFormat(LOCALE);
 
-/** It formats what `wall` returns. Billing's months are Gregorian in every locale.
+/** It formats what `wallClock` returns. Billing's months are Gregorian in every locale.
  * @param {Intl.DateTimeFormatOptions} parts */
 const formatOf = (parts) => new Intl.DateTimeFormat(LOCALE, { ...parts, calendar: "gregory", timeZone: "UTC" });
 const DAY = formatOf({ day: "numeric", month: "short" }), DATE = formatOf({ dateStyle: "medium" });
@@ -26,23 +26,24 @@ export const capitalized = (text) => text.charAt(0).toUpperCase() + text.slice(1
 export const counted = (count, thing) => `${number(count)} ${thing}${count === 1 ? "" : "s"}`;
 
 /** "1 is", "2 runs are". @param {number} count @param {string} [thing] */
-export const are = (count, thing) => `${thing ? counted(count, thing) : number(count)} ${count === 1 ? "is" : "are"}`;
+export const countWithVerb = (count, thing) =>
+  `${thing ? counted(count, thing) : number(count)} ${count === 1 ? "is" : "are"}`;
 
 /** One node by its name, several by their number. @param {string[]} ids */
-export const named = (ids) => ids.length === 1 ? ids[0] : counted(ids.length, "node");
+export const nameOrNodeCount = (ids) => ids.length === 1 ? ids[0] : counted(ids.length, "node");
 
 /** @param {string[]} names */
-export const listed = (names, most = 4) =>
-  names.slice(0, most).join(", ") + (names.length > most ? ` and ${number(names.length - most)} more` : "");
+export const listed = (names, max = 4) =>
+  names.slice(0, max).join(", ") + (names.length > max ? ` and ${number(names.length - max)} more` : "");
 
 /** @param {Record<string, string> | null} labels */
-export const labelled = (labels) => Object.entries(labels ?? {}).map((pair) => pair.join("=")).join(", ");
+export const labelsText = (labels) => Object.entries(labels ?? {}).map((pair) => pair.join("=")).join(", ");
 
 /** "14:00", or "14:00:59". @param {number | string} moment */
-export const timeOfDay = (moment, { seconds = false } = {}) => (seconds ? SECOND : MINUTE).format(wall(moment));
+export const timeOfDay = (moment, { seconds = false } = {}) => (seconds ? SECOND : MINUTE).format(wallClock(moment));
 
 /** @param {number | string} moment */
-const dayNumber = (moment) => Math.floor(+wall(moment) / DAY_MS);
+const dayNumber = (moment) => Math.floor(+wallClock(moment) / DAY_MS);
 
 /** @param {number | string} moment */
 const isToday = (moment) => dayNumber(moment) === dayNumber(Date.now());
@@ -50,17 +51,17 @@ const isToday = (moment) => dayNumber(moment) === dayNumber(Date.now());
 /** The time, with the day unless it is today. Far off, only the date, unless seconds are wanted.
  * @param {number | string} moment */
 export function clock(moment, { seconds = false } = {}) {
-  const at = wall(moment), now = wall(Date.now()), time = timeOfDay(moment, { seconds });
+  const at = wallClock(moment), now = wallClock(Date.now()), time = timeOfDay(moment, { seconds });
   if (isToday(moment)) return time;
   const isFar = at.getUTCFullYear() !== now.getUTCFullYear() && Math.abs(+at - +now) > 31 * DAY_MS;
   return [(isFar ? DATE : DAY).format(at), (seconds || !isFar) && time].filter(Boolean).join(" ");
 }
 
 /** "31 Dec". @param {number} moment */
-export const day = (moment) => DAY.format(wall(moment));
+export const day = (moment) => DAY.format(wallClock(moment));
 
 /** @param {number} moment */
-export const weekday = (moment) => WEEKDAY.format(wall(moment));
+export const weekday = (moment) => WEEKDAY.format(wallClock(moment));
 
 /** "January 2027", in UTC. @param {number | string} moment */
 export const monthName = (moment) => MONTH.format(new Date(moment));
@@ -78,7 +79,7 @@ export function when(moment) {
 
 /** "Thu 31 Dec", with the year if it is far off. @param {number} moment */
 function dated(moment) {
-  const at = wall(moment), isFar = Math.abs(moment - Date.now()) > 180 * DAY_MS;
+  const at = wallClock(moment), isFar = Math.abs(moment - Date.now()) > 180 * DAY_MS;
   return `${SHORT_WEEKDAY.format(at)} ${(isFar ? DATE : DAY).format(at)}`;
 }
 
@@ -96,7 +97,7 @@ export const timeZone = () => zone.isUtc ? "UTC" : BROWSER_ZONE;
 const API_MOMENT = /\d{4}-\d\d-\d\d[T ][\d:.]+(?:Z| UTC)/g;
 
 /** A sentence of the API, which writes times in UTC, with its times in the page's zone. @param {string} text */
-export const inZone = (text) =>
+export const withLocalTimes = (text) =>
   text.replace(API_MOMENT, (written) => {
     const at = Date.parse(written.replace(" UTC", "Z").replace(" ", "T"));
     return at ? dayAndTime(at) : written;
@@ -105,11 +106,11 @@ export const inZone = (text) =>
 /** A time as the API and the command line take it. @param {number | string} moment */
 export const iso = (moment) => new Date(moment).toISOString().replace(".000", "");
 
-/** For pointing at a local time. @param {number | string} moment */
+/** For the tooltip of a local time. @param {number | string} moment */
 export const utc = (moment) => new Date(moment).toISOString().slice(0, 19).replace("T", " ") + " UTC";
 
 /** A duration in the largest unit that keeps it whole, as the command line takes it. @param {number} ms */
-export function lasting(ms) {
+export function durationText(ms) {
   const [unit, each] = Object.entries({ d: DAY_MS, h: 3_600_000, m: 60_000 }).find(([, each]) => ms % each === 0) ??
     ["s", 1_000];
   return `${ms / each}${unit}`;
@@ -142,10 +143,10 @@ export function exactSize(bytes) {
   return bytes ? `${bytes / 1024 ** power}${SIZES[power]}` : "0";
 }
 
-/** The same for milliseconds. @param {number} ms */
+/** A duration in whole minutes, or else in seconds, as the command line takes it. @param {number} ms */
 export const exactDuration = (ms) => ms % 60_000 ? `${ms / 1_000}s` : `${ms / 60_000}m`;
 
-/** The same for bits a second. @param {number} bits */
+/** Bits a second as the command line takes them, such as "100Mbit". @param {number} bits */
 export function exactRate(bits) {
   const power = bits % 1e9 === 0 ? 3 : bits % 1e6 === 0 ? 2 : 1;
   return bits ? `${bits / 1000 ** power}${"kMG"[power - 1]}bit` : "0";

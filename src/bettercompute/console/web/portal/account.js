@@ -3,13 +3,13 @@
 import { read } from "../api.js";
 import { h } from "../dom.js";
 import { hasSelfService } from "../frame.js";
-import { BUYER } from "../instance_dialog.js";
-import { readAll } from "../lists.js";
+import { SELF_SERVICE } from "../instance_dialog.js";
+import { readAllPages } from "../lists.js";
 import { brand } from "./brand.js";
 import { supportLink, whereToTurn } from "./server_facts.js";
 
 /** The right to end access or a charge, which a suspended customer keeps. */
-export const ENDER = { ...BUYER, suspended: true };
+export const SELF_SERVICE_EVEN_IF_SUSPENDED = { ...SELF_SERVICE, evenIfSuspended: true };
 
 const EVERY_MS = 30_000;
 
@@ -20,19 +20,19 @@ export const readAccount = (every_ms = EVERY_MS) => read("/v1/account", every_ms
 export const account = () => hasSelfService() ? readAccount().value : undefined;
 
 /** Whether the account's quota of something is 0. @param {string} quota */
-export const lacks = (quota) => account()?.quotas[quota] === 0;
+export const hasZeroQuota = (quota) => account()?.quotas[quota] === 0;
 
 /** Why this customer cannot get more of something itself, and where to turn. Otherwise false.
  * @param {string} quota @param {string} things such as "floating IPs" */
-export const notIncluded = (quota, things) =>
+export const notIncludedHint = (quota, things) =>
   hasSelfService()
-    ? lacks(quota) &&
+    ? hasZeroQuota(quota) &&
       h("p", { class: "quiet" }, `Your account does not include ${things}. To get them, `, supportLink(), ".")
     : h("p", { class: "quiet" }, `To get ${things}, `, whereToTurn(), ".");
 
-/** Without self-service there is no account, and only the provider creates volumes. */
+/** Whether to show the page Volumes. Without self-service, that is only if the provider has created one. */
 export const hasVolumes = () =>
-  Boolean(hasSelfService() ? account()?.volumes_offered : readAll("/v1/volumes", 2 * EVERY_MS).value?.length);
+  Boolean(hasSelfService() ? account()?.volumes_offered : readAllPages("/v1/volumes", 2 * EVERY_MS).value?.length);
 
 export const mayBook = () => (account()?.quotas ?? { gpus: 0 }).gpus !== 0;
 

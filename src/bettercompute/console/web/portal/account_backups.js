@@ -1,11 +1,11 @@
 // @ts-check
 /** All backups of the account. Those of a deleted server still cost money, and no list of servers leads to them. */
 import { h } from "../dom.js";
-import { base, refusal } from "../frame.js";
-import { BUYER, DELETER } from "../instance_dialog.js";
-import { opened, query, readAll, table } from "../lists.js";
+import { base, isAllowed } from "../frame.js";
+import { RIGHT_TO_DELETE, SELF_SERVICE } from "../instance_dialog.js";
+import { expandable, readAllPages, table, withQuery } from "../lists.js";
 import { counted, dayAndTime, size } from "../words.js";
-import { emptyState, loaded, panel } from "../parts.js";
+import { emptyState, panel, whenLoaded } from "../parts.js";
 import { deleteDialog } from "./server_backups.js";
 
 /** @typedef {import("./server_facts.js").Image} Backup */
@@ -13,8 +13,8 @@ import { deleteDialog } from "./server_backups.js";
 const EVERY_MS = 15_000;
 
 export const backupsTab = () =>
-  loaded(readAll("/v1/images?backups=true", EVERY_MS), (/** @type {Backup[]} */ backups) => {
-    const byServer = [...Map.groupBy(backups, (one) => one.backup_of).values()];
+  whenLoaded(readAllPages("/v1/images?backups=true", EVERY_MS), (/** @type {Backup[]} */ backups) => {
+    const byServer = [...Map.groupBy(backups, (backup) => backup.backup_of).values()];
     if (!byServer.length) {
       return panel("", {}, emptyState("backup", "No backups yet", "Create one in the Backups tab of a server."));
     }
@@ -31,9 +31,9 @@ function serverView(backups) {
   const line = [
     h("b", null, backup_of_title || backup_of_name || "A deleted server"),
     h("span", { class: "quiet" }, counted(backups.length, "backup")),
-    h("span", { class: "amount" }, size(backups.reduce((sum, one) => sum + one.size_bytes, 0))),
+    h("span", { class: "amount" }, size(backups.reduce((sum, backup) => sum + backup.size_bytes, 0))),
   ];
-  return h("li", { key: backup_of }, opened(`backups ${backup_of}`, line, () => backupsTable(backups)));
+  return h("li", { key: backup_of }, expandable(`backups ${backup_of}`, line, () => backupsTable(backups)));
 }
 
 /** @param {Backup[]} backups */
@@ -43,11 +43,11 @@ const backupsTable = (backups) =>
     Description: ({ title }) => h("span", { class: "anywhere" }, title),
     Size: ({ size_bytes }) => size(size_bytes),
     "": (backup) =>
-      !refusal(DELETER) && h(
+      isAllowed(RIGHT_TO_DELETE) && h(
         "div",
         { class: "acts" },
-        !refusal(BUYER) &&
-          h("a", { class: "button", href: query(`${base}create`, { backup: backup.name }) }, "New server"),
+        isAllowed(SELF_SERVICE) &&
+          h("a", { class: "button", href: withQuery(`${base}create`, { backup: backup.name }) }, "New server"),
         h("button", { type: "button", onclick: () => deleteDialog(backup) }, "Delete…"),
       ),
   });

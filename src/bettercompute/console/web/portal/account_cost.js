@@ -2,15 +2,15 @@
 /** What a month has cost, by server, on the page and as a CSV file. */
 import { read } from "../api.js";
 import { h } from "../dom.js";
-import { address, asked, base } from "../frame.js";
-import { opened, query, quiet, readAll, table } from "../lists.js";
+import { base, urlParam, urlWith } from "../frame.js";
+import { expandable, quiet, readAllPages, table, withQuery } from "../lists.js";
 import { money, quantityOf, sizeOf, sum, unitPrice } from "../money.js";
 import { gigabytes, monthAfter, monthName, number } from "../words.js";
 import { account } from "./account.js";
 import { brand } from "./brand.js";
 import { KINDS } from "./charges.js";
 import { csv, textCell } from "./csv.js";
-import { badge, emptyState, loaded, panel, usage } from "../parts.js";
+import { badge, emptyState, panel, usageBar, whenLoaded } from "../parts.js";
 import { saveFile } from "./save_file.js";
 import { planTitle, shopLink } from "./server_facts.js";
 import { limitView } from "./spending_limit.js";
@@ -21,10 +21,11 @@ import { limitView } from "./spending_limit.js";
 
 // The API adds up the whole month for each answer.
 const EVERY_MS = 15_000;
+/** The generated name of an extra IP address that was ordered with a server. */
 const EXTRA_ADDRESS = /^order-[0-9a-f]{12}$/;
 const RESOURCES_MAX = 500;
-/** The types that `TITLED` lists. */
-const LISTED = ["Server", "Volume", "Private network", "Floating IP"];
+/** The types that `TITLED_LISTS` lists. A resource of these types that is in no list has been deleted. */
+const LISTED_TYPES = ["Server", "Volume", "Private network", "Floating IP"];
 /** @type {Record<string, string>} */
 const CHARGES = {
   ...KINDS,
@@ -36,24 +37,24 @@ const CHARGES = {
 };
 
 /** The lists of what has a title, each with the field that is its id in the ledger. */
-const TITLED = {
+const TITLED_LISTS = {
   instances: "instance_id",
   volumes: "volume_id",
   "private-networks": "network_id",
   addresses: "address_id",
 };
 
-/** The ledger has only names, which are all that is left of a deleted resource. */
+/** The titles of the existing resources by id, as a reading. The ledger itself has only names. */
 function readTitles() {
-  const lists = Object.entries(TITLED).map(([noun, id]) => ({ id, ...readAll(`/v1/${noun}`, EVERY_MS) }));
+  const lists = Object.entries(TITLED_LISTS).map(([noun, id]) => ({ id, ...readAllPages(`/v1/${noun}`, EVERY_MS) }));
   const pairs = lists.flatMap(({ id, value }) =>
-    value?.map((one) => /** @type {const} */ ([one[id], one.title])) ?? []
+    value?.map((resource) => /** @type {const} */ ([resource[id], resource.title])) ?? []
   );
   return lists.find(({ value }) => !value) ?? { value: new Map(pairs), failure: null };
 }
 
 export function costTab() {
-  const servers = readAll("/v1/instances", EVERY_MS);
+  const servers = readAllPages("/v1/instances", EVERY_MS);
   const hasShop = servers.value?.some(({ shop_billed }) => shop_billed);
   if (hasShop && !account()?.plans.length) {
     return panel(
@@ -68,11 +69,11 @@ export function costTab() {
     );
   }
   const present = new Date().toISOString().slice(0, 7);
-  const month = /^2\d{3}-(0[1-9]|1[0-2])$/.test(asked("month")) ? asked("month") : present;
-  const reading = read(query("/v1/ledger/costs", { month }), EVERY_MS);
+  const month = /^2\d{3}-(0[1-9]|1[0-2])$/.test(urlParam("month")) ? urlParam("month") : present;
+  const reading = read(withQuery("/v1/ledger/costs", { month }), EVERY_MS);
   /** @type {Costs | undefined} */ const costs = reading.value;
   /** @param {string} name @param {number} by */
-  const step = (name, by) => h("a", { class: "button", href: address({ month: monthAfter(month, by) }) }, name);
+  const step = (name, by) => h("a", { class: "button", href: urlWith({ month: monthAfter(month, by) }) }, name);
   return [
     panel(
       "",
@@ -83,11 +84,11 @@ export function costTab() {
         h("h2", { class: "titles" }, monthName(month)),
         h("div", { class: "actions" }, step("Previous month", -1), month < present && step("Next month", 1)),
       ),
-      loaded(reading, summary),
+      whenLoaded(reading, summary),
       costs && month === present && limitView(costs),
       hasShop && quiet("For servers that you ordered in ", shopLink(), ", the invoices there apply instead."),
     ),
-    costs && (costs.items.length ? loaded(readTitles(), (titles) => breakdown(costs, titles)) : panel(
+    costs && (costs.items.length ? whenLoaded(readTitles(), (titles) => breakdown(costs, titles)) : panel(
       "",
       {},
       emptyState("document", "No charges in this month", "What you order appears here as soon as it runs."),
@@ -114,7 +115,7 @@ function poolView({ sent_bytes, allowance_bytes, earned_bytes }) {
   return h(
     "div",
     { class: "part" },
-    usage(
+    usageBar(
       "Included traffic",
       sent_bytes && sent_bytes / allowance_bytes,
       `${gigabytes(sent_bytes)} of ${gigabytes(allowance_bytes)}`,
@@ -128,7 +129,8 @@ function poolView({ sent_bytes, allowance_bytes, earned_bytes }) {
   );
 }
 
-/** What the items of one resource belong to. @param {Item[]} items @returns {{type: string, path?: string, title?: string}} */
+/** What the items of one resource belong to.
+ * @param {Item[]} items @returns {{type: string, path?: string, title?: string}} */
 function resourceOf(items) {
   const [{ resource_id: id, name }] = items;
   const only = (/** @type {string[]} */ ...kinds) => items.every(({ kind }) => kinds.includes(kind));
@@ -157,7 +159,7 @@ const byResource = ({ items }) => [...Map.groupBy(items, (item) => item.resource
 
 /** @param {Costs} costs @param {Titles} titles */
 function breakdown(costs, titles) {
-  const resources = byResource(costs), more = resources.length - RESOURCES_MAX;
+  const resources = byResource(costs), hiddenCount = resources.length - RESOURCES_MAX;
   const onclick = () => download(costs, titles);
   return panel(
     "By resource",
@@ -166,14 +168,14 @@ function breakdown(costs, titles) {
       actions: h("button", { type: "button", onclick }, "Download CSV"),
     },
     h("ul", { class: "opening-rows" }, resources.slice(0, RESOURCES_MAX).map((items) => resourceView(items, titles))),
-    more > 0 && quiet(`The CSV file has ${number(more)} more.`),
+    hiddenCount > 0 && quiet(`The CSV file has ${number(hiddenCount)} more.`),
   );
 }
 
 /** @param {Item[]} items @param {Titles} titles */
 function resourceView(items, titles) {
   const [first] = items, { resource_id, name, currency } = first, { type, path, title } = resourceOf(items);
-  const isDeleted = LISTED.includes(type) && !titles.has(resource_id);
+  const isDeleted = LISTED_TYPES.includes(type) && !titles.has(resource_id);
   const line = [
     h("b", null, title || titles.get(resource_id) || name || chargeOf(first)),
     h("span", { class: "quiet" }, isDeleted ? `${type}, deleted` : type),
@@ -194,7 +196,7 @@ function resourceView(items, titles) {
     path && !isDeleted &&
     h("p", null, h("a", { href: base + path }, `Go to ${titles.get(resource_id) || name || "the booking"}`)),
   ];
-  return h("li", { key: resource_id }, opened(`cost ${resource_id}`, line, details));
+  return h("li", { key: resource_id }, expandable(`cost ${resource_id}`, line, details));
 }
 
 /** @param {Item} item */

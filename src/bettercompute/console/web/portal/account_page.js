@@ -1,23 +1,23 @@
 // @ts-check
 /** The account: its SSH keys, API tokens, spread groups, backups, quotas and cost. */
-import { ask } from "../api.js";
+import { callApi } from "../api.js";
 import { formDialog } from "../dialog.js";
 import { h } from "../dom.js";
-import { base, customer, frame, hasSelfService, offer, refusal } from "../frame.js";
+import { base, buttonIfAllowed, frame, hasSelfService, isAllowed, signedInCustomer } from "../frame.js";
 import { table, time } from "../lists.js";
-import { ENDER } from "./account.js";
+import { SELF_SERVICE_EVEN_IF_SUSPENDED } from "./account.js";
 import { backupsTab } from "./account_backups.js";
 import { costTab } from "./account_cost.js";
 import { quotasTab } from "./account_quotas.js";
 import { tokensTab } from "./account_tokens.js";
-import { emptyState, loaded, pageHead, panel, tabBar } from "../parts.js";
+import { emptyState, pageHead, panel, tabBar, whenLoaded } from "../parts.js";
 import { spreadTab } from "./spread_views.js";
 import { addKeyDialog, readKeys } from "./ssh_keys.js";
 
 const OPERATOR = { needs: "operator" };
 const TABS = [
   { path: "keys", name: "SSH keys", view: keysTab, isOffered: () => true },
-  { path: "tokens", name: "API tokens", view: tokensTab, isOffered: () => !refusal(ENDER) },
+  { path: "tokens", name: "API tokens", view: tokensTab, isOffered: () => isAllowed(SELF_SERVICE_EVEN_IF_SUSPENDED) },
   { path: "spread", name: "Spread groups", view: spreadTab, isOffered: hasSelfService },
   { path: "backups", name: "Backups", view: backupsTab, isOffered: hasSelfService },
   { path: "quotas", name: "Quotas", view: quotasTab, isOffered: hasSelfService },
@@ -25,9 +25,10 @@ const TABS = [
 ];
 
 export function accountPage(tab = "") {
-  const offered = TABS.filter((one) => one.isOffered()), current = offered.find(({ path }) => path === (tab || "keys"));
+  const offered = TABS.filter((entry) => entry.isOffered()),
+    current = offered.find(({ path }) => path === (tab || "keys"));
   return [
-    pageHead("Account", { lead: frame.me?.owner_title || customer() }),
+    pageHead("Account", { lead: frame.me?.owner_title || signedInCustomer() }),
     tabBar(
       offered.map(({ path, name }) => ({ name, href: `${base}account/${path}`, isCurrent: path === current?.path })),
     ),
@@ -36,10 +37,10 @@ export function accountPage(tab = "") {
 }
 
 function keysTab() {
-  const add = !refusal(OPERATOR) &&
+  const add = isAllowed(OPERATOR) &&
     h("button", { type: "button", class: "main", onclick: () => addKeyDialog() }, "Add an SSH key…");
   const use = "Choose a key when you create or reinstall a server, and log in without a password.";
-  return loaded(
+  return whenLoaded(
     readKeys(),
     ({ items }) =>
       items.length === 0 ? panel("", {}, emptyState("key", "No SSH keys yet", use, add)) : panel(
@@ -50,7 +51,7 @@ function keysTab() {
           Type: ({ type }) => type,
           Fingerprint: ({ fingerprint }) => h("code", { class: "anywhere" }, fingerprint),
           Added: ({ created_at }) => time(created_at),
-          "": ({ name }) => offer("Remove…", OPERATOR, () => removeKeyDialog(name)),
+          "": ({ name }) => buttonIfAllowed("Remove…", OPERATOR, () => removeKeyDialog(name)),
         }),
       ),
   );
@@ -69,5 +70,5 @@ const removeKeyDialog = (name) =>
         " To lock it out of one, delete its line from ~/.ssh/authorized_keys there.",
       ),
     ],
-    submit: () => ask(`/v1/ssh-keys/${encodeURIComponent(name)}`, { method: "DELETE" }),
+    submit: () => callApi(`/v1/ssh-keys/${encodeURIComponent(name)}`, { method: "DELETE" }),
   });

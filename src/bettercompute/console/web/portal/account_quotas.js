@@ -4,7 +4,7 @@ import { h } from "../dom.js";
 import { facts } from "../lists.js";
 import { counted, number, size } from "../words.js";
 import { readAccount } from "./account.js";
-import { loaded, panel, usage } from "../parts.js";
+import { panel, usageBar, whenLoaded } from "../parts.js";
 import { planTitle, supportLink } from "./server_facts.js";
 
 const EVERY_MS = 10_000, HOUR_MS = 3_600_000, DAY_MS = 24 * HOUR_MS;
@@ -23,14 +23,14 @@ const QUOTAS = {
 };
 
 export const quotasTab = () =>
-  loaded(readAccount(EVERY_MS), ({ quotas, held, plans, booking_limits }) => {
+  whenLoaded(readAccount(EVERY_MS), ({ quotas, held, plans, booking_limits }) => {
     const all = Object.entries(QUOTAS).map(([name, label]) => ({ name, label, used: held[name], limit: quotas[name] }));
-    const closed = all.filter(({ used, limit }) => limit === 0 && used === 0);
+    const notIncluded = all.filter(({ used, limit }) => limit === 0 && used === 0);
     return [
       panel(
         "Quotas",
         { lead: ["The limits of your account. To raise a limit, ", supportLink(), "."] },
-        h("div", { class: "quotas" }, all.filter((one) => !closed.includes(one)).map(meter)),
+        h("div", { class: "quotas" }, all.filter((quota) => !notIncluded.includes(quota)).map(meter)),
       ),
       panel(
         "What you can order",
@@ -38,7 +38,7 @@ export const quotasTab = () =>
         facts({
           Plans: plans.map(planTitle).join(", ") || "None",
           "GPU bookings": quotas.gpus !== 0 && bookingLimits(booking_limits),
-          "Not included": closed.map(({ label }) => label).join(", "),
+          "Not included": notIncluded.map(({ label }) => label).join(", "),
         }),
       ),
     ];
@@ -47,8 +47,8 @@ export const quotasTab = () =>
 /** @param {{name: string, label: string, used: number, limit: number | null}} quota */
 function meter({ name, label, used, limit }) {
   const show = (/** @type {number} */ value) => value && name.endsWith("_bytes") ? size(value) : number(value);
-  if (limit === null) return usage(label, 0, `${show(used)}, no limit`);
-  return usage(label, used / limit, `${show(used)} of ${show(limit)}`);
+  if (limit === null) return usageBar(label, 0, `${show(used)}, no limit`);
+  return usageBar(label, used / limit, `${show(used)} of ${show(limit)}`);
 }
 
 /** @param {{ahead_ms: number | null, length_ms: number | null}} limits */

@@ -1,16 +1,16 @@
 // @ts-check
 /** The account's API tokens, and the sessions that sign-in links have begun. */
-import { ask, read } from "../api.js";
+import { callApi, read } from "../api.js";
 import { copyable } from "../copy.js";
 import { choice, closeButton, field, formDialog, openDialog } from "../dialog.js";
 import { h } from "../dom.js";
-import { frame, offer, refusal } from "../frame.js";
-import { BUYER } from "../instance_dialog.js";
+import { buttonIfAllowed, frame, isAllowed } from "../frame.js";
+import { SELF_SERVICE } from "../instance_dialog.js";
 import { table, time } from "../lists.js";
 import { nameFrom, nameHint } from "../names.js";
 import { when } from "../words.js";
-import { ENDER } from "./account.js";
-import { badge, emptyState, loaded, panel, setting, tiles } from "../parts.js";
+import { SELF_SERVICE_EVEN_IF_SUSPENDED } from "./account.js";
+import { badge, emptyState, panel, settingRow, tiles, whenLoaded } from "../parts.js";
 import { saveFile } from "./save_file.js";
 import { supportLink } from "./server_facts.js";
 
@@ -31,32 +31,36 @@ const LIFETIMES = [
 const nameOf = ({ name }) => name.split(":")[0];
 
 /** Sign-in links borrow their rights from such a token, whose secret nobody has. @param {Token} token */
-const isOfLinks = ({ name }) => name.startsWith("link+");
+const isLinkToken = ({ name }) => name.startsWith("link+");
 
 /** @param {Token} token */
-const revoke = ({ actor }) => ask(`/v1/api-tokens/${encodeURIComponent(actor)}`, { method: "DELETE" });
+const revoke = ({ actor }) => callApi(`/v1/api-tokens/${encodeURIComponent(actor)}`, { method: "DELETE" });
 
 export const tokensTab = () =>
-  loaded(read("/v1/api-tokens", EVERY_MS), (/** @type {Token[]} */ all) => {
-    const valid = all.filter((one) => !one.revoked_at), ofLinks = valid.filter(isOfLinks);
+  whenLoaded(read("/v1/api-tokens", EVERY_MS), (/** @type {Token[]} */ all) => {
+    const valid = all.filter((token) => !token.revoked_at), linkTokens = valid.filter(isLinkToken);
     return [
       tokensPanel(valid),
-      frame.me?.openstack && !refusal(BUYER) && panel(
+      frame.me?.openstack && isAllowed(SELF_SERVICE) && panel(
         "",
         {},
-        setting(
+        settingRow(
           "Terraform, Ansible and Packer",
           "We support OpenStack’s clients. They sign in with the file clouds.yaml, which holds a new token.",
           h("button", { type: "button", onclick: () => cloudsDialog(valid) }, "Download clouds.yaml…"),
         ),
       ),
-      ofLinks.length > 0 && panel(
+      linkTokens.length > 0 && panel(
         "",
         {},
-        setting(
+        settingRow(
           "Sign out everywhere",
           "Signs out everybody who came here by a sign-in link.",
-          offer("Sign out everywhere…", ENDER, () => signOutDialog(ofLinks, valid)),
+          buttonIfAllowed(
+            "Sign out everywhere…",
+            SELF_SERVICE_EVEN_IF_SUSPENDED,
+            () => signOutDialog(linkTokens, valid),
+          ),
         ),
       ),
     ];
@@ -64,8 +68,8 @@ export const tokensTab = () =>
 
 /** @param {Token[]} valid */
 function tokensPanel(valid) {
-  const tokens = valid.filter((one) => !isOfLinks(one));
-  const create = !refusal(BUYER) &&
+  const tokens = valid.filter((token) => !isLinkToken(token));
+  const create = isAllowed(SELF_SERVICE) &&
     h("button", { type: "button", class: "main", onclick: () => createDialog(valid) }, "Create a token…");
   const use = "A token lets a script or another program act for your account.";
   if (!tokens.length) return panel("", {}, emptyState("key", "No API tokens yet", use, create));
@@ -78,13 +82,13 @@ function tokensPanel(valid) {
       Created: ({ created_at }) => time(created_at),
       Expires: ({ expires_at }) =>
         !expires_at ? "Never" : Date.parse(expires_at) < Date.now() ? badge("plain", "Expired") : time(expires_at),
-      "": (token) => offer("Revoke…", ENDER, () => revokeDialog(token, valid)),
+      "": (token) => buttonIfAllowed("Revoke…", SELF_SERVICE_EVEN_IF_SUSPENDED, () => revokeDialog(token, valid)),
     }),
   );
 }
 
 /** The latest moment at which a new token expires, and a sentence about it. @param {Token[]} valid */
-function limitOf(valid) {
+function expiryLimit(valid) {
   const days = frame.me?.portal_token_days, own = valid.find(({ actor }) => actor === frame.me?.name);
   const endOf = (/** @type {string | null | undefined} */ time) => time ? Date.parse(time) : Infinity;
   if (!days || !frame.me?.session_id) {
@@ -92,14 +96,14 @@ function limitOf(valid) {
     return { end, text: end < Infinity && `It expires with your sign-in at the latest, ${when(end)}.` };
   }
   const end = Math.min(Date.now() + days * DAY_MS, endOf(own?.expires_at));
-  const cause = own && !isOfLinks(own) ? `the token ${nameOf(own)} is revoked` : "you sign out everywhere";
+  const cause = own && !isLinkToken(own) ? `the token ${nameOf(own)} is revoked` : "you sign out everywhere";
   return { end, text: `It expires ${when(end)} at the latest, and also ends if ${cause}.` };
 }
 
 /** The form for a new token. @param {Token[]} valid @param {{title: string, button: string, name?: string}} words
  * @param {(body: object, key: string) => Promise<void>} create */
 function tokenDialog(valid, { title, button, name = "" }, create) {
-  const values = { name, role: "operator", ttl_ms: "" }, { end, text } = limitOf(valid);
+  const values = { name, role: "operator", ttl_ms: "" }, { end, text } = expiryLimit(valid);
   const roles = Object.entries(ROLES).map(([value, words]) => ({ value, ...words }));
   const shorter = LIFETIMES.filter(({ ms }) => Date.now() + ms < end).map(({ ms, text }) => ({ value: `${ms}`, text }));
   const validName = () => nameFrom(values.name, /^[A-Za-z0-9][\w.@-]{0,62}$/);
@@ -124,7 +128,7 @@ function tokenDialog(valid, { title, button, name = "" }, create) {
 /** @param {Token[]} valid */
 const createDialog = (valid) =>
   tokenDialog(valid, { title: "Create an API token", button: "Create token" }, async (body, key) => {
-    showSecret(await ask("/v1/api-tokens", { method: "POST", body, key }));
+    showSecret(await callApi("/v1/api-tokens", { method: "POST", body, key }));
   });
 
 /** @param {Token[]} valid */
@@ -134,7 +138,7 @@ function cloudsDialog(valid) {
   for (let number = 2; taken.has(name); number++) name = `openstack-${number}`;
   tokenDialog(valid, { title: "A token for clouds.yaml", button: "Create and download", name }, async (token, key) => {
     const body = { ...token, address: location.origin };
-    showFile(await ask("/v1/account/clouds-yaml", { method: "POST", body, key }));
+    showFile(await callApi("/v1/account/clouds-yaml", { method: "POST", body, key }));
   });
 }
 
@@ -155,7 +159,8 @@ function showFile({ text, cloud, api_token: { expires_at } }) {
   ]);
 }
 
-/** Name the tokens that are revoked with these. @param {Token[]} makers @param {Token[]} valid */
+/** Name the tokens that are revoked together with `makers`, directly or through others.
+ * @param {Token[]} makers @param {Token[]} valid */
 function alsoRevoked(makers, valid) {
   const ended = new Set(makers);
   // A set also iterates over what is added meanwhile.

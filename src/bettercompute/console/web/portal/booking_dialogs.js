@@ -1,20 +1,20 @@
 // @ts-check
 /** Booking GPUs, and extending and ending a booking. What starts a charge states it first, from a quote. */
-import { ask, read } from "../api.js";
-import { choice, field, fields, formDialog } from "../dialog.js";
+import { callApi, read } from "../api.js";
+import { choice, field, fieldRow, formDialog } from "../dialog.js";
 import { h } from "../dom.js";
-import { base, draw, go } from "../frame.js";
-import { localMoment, moment, whole } from "../inputs.js";
-import { query, quiet } from "../lists.js";
+import { base, draw, navigate } from "../frame.js";
+import { dateTimeValue, parseDateTime, parseInteger } from "../inputs.js";
+import { quiet, withQuery } from "../lists.js";
 import { money, unitPrice } from "../money.js";
 import { Preview } from "../preview.js";
-import { counted, dayAndTime, during, inZone, iso, number, timeZone, when } from "../words.js";
-import { loaded, notice, tiles } from "../parts.js";
+import { counted, dayAndTime, during, iso, number, timeZone, when, withLocalTimes } from "../words.js";
+import { notice, tiles, whenLoaded } from "../parts.js";
 import { sentence } from "./sentence.js";
 
 /** A booking as `GET /v1/bookings/ID` answers it. @typedef {Record<string, any>} Booking */
 /** @typedef {{currency: string, model: string, total_gpus: number, starts_at: string, ends_at: string, postponed: boolean, price: string | null, gpu_hours: string, amount: string, amount_change: string}} Quote */
-/** A model's quote, or why it has none. @typedef {{quote?: Quote, problem?: string}} Offer */
+/** A model's quote, or why it has none. @typedef {{quote?: Quote, problem?: string}} ModelQuote */
 /** @typedef {{site: string, title: string, models: string[]}} Site */
 
 const HOUR_MS = 3_600_000, DAY_MS = 24 * HOUR_MS;
@@ -28,16 +28,16 @@ export const readSites = () => read("/v1/booking-sites?limit=500", SITES_EVERY_M
 export const gpusOf = ({ total_gpus, model }) => model ? `${total_gpus} × ${model}` : counted(total_gpus, "GPU");
 
 /** It changes when quotes are to be asked for again. */
-const round = () => String(Math.floor(Date.now() / QUOTES_EVERY_MS));
+const quoteVersion = () => String(Math.floor(Date.now() / QUOTES_EVERY_MS));
 
 /** @param {string} text a refusal of the API */
-const refusalView = (text) => h("p", { role: "alert" }, inZone(sentence(text)));
+const refusalView = (text) => h("p", { role: "alert" }, withLocalTimes(sentence(text)));
 
 /** @param {Quote} quote */
 const rateOf = ({ price, currency }) => price ? `${unitPrice(price, currency)} per GPU and hour` : "No charge";
 
 /** Without a quote, it has no amount. @param {string} label @param {Quote | null | undefined} quote */
-const total = (label, quote) =>
+const totalView = (label, quote) =>
   h(
     "p",
     { class: "total", "aria-live": "polite", "aria-atomic": "true" },
@@ -50,7 +50,7 @@ export function bookDialog() {
   const form = new BookingForm();
   formDialog("Book GPUs", {
     button: () => form.quote?.postponed ? `Book from ${dayAndTime(form.quote.starts_at)}` : "Book",
-    content: () => loaded(readSites(), ({ items }) => form.view(items)),
+    content: () => whenLoaded(readSites(), ({ items }) => form.view(items)),
     isReady: () => Boolean(form.quote),
     submit: (key) => form.submit(key),
   });
@@ -63,39 +63,39 @@ class BookingForm {
     gpus: "1",
     nodes: "1",
     start: "now",
-    starts_at: localMoment(Math.ceil(Date.now() / HOUR_MS) * HOUR_MS + HOUR_MS),
+    starts_at: dateTimeValue(Math.ceil(Date.now() / HOUR_MS) * HOUR_MS + HOUR_MS),
     length_ms: String(4 * HOUR_MS),
-    ends_at: localMoment(Math.ceil(Date.now() / HOUR_MS) * HOUR_MS + DAY_MS),
+    ends_at: dateTimeValue(Math.ceil(Date.now() / HOUR_MS) * HOUR_MS + DAY_MS),
   };
   /** Those of the chosen site. @type {string[]} */
   #models = [];
 
-  /** Each model is quoted, so that its tile says what it costs and when it is free. @type {Preview<Map<string, Offer>>} */
-  #offers = new Preview(() => ({ request: this.#request(), models: this.#models }), async ({ request, models }) => {
-    const offers = new Map();
+  /** Each model is quoted, so that its tile says what it costs and when it is free. @type {Preview<Map<string, ModelQuote>>} */
+  #quotes = new Preview(() => ({ request: this.#request(), models: this.#models }), async ({ request, models }) => {
+    const quotes = new Map();
     for (const model of models) {
-      const answer = ask(query("/v1/quotes/booking", { ...request, model }));
-      offers.set(model, await answer.then((quote) => ({ quote }), ({ message }) => ({ problem: message })));
+      const answer = callApi(withQuery("/v1/quotes/booking", { ...request, model }));
+      quotes.set(model, await answer.then((quote) => ({ quote }), ({ message }) => ({ problem: message })));
     }
-    return offers;
+    return quotes;
   });
 
   /** The quote of what the form says at this moment. */
   get quote() {
-    return this.#offers.current?.get(this.values.model)?.quote;
+    return this.#quotes.current?.get(this.values.model)?.quote;
   }
 
   /** It throws if a field cannot be read. @returns {Record<string, any>} */
   #request() {
     const { site, gpus, nodes, start, starts_at, length_ms, ends_at } = this.values;
-    if (!whole(gpus) || !whole(nodes)) throw new Error("Enter how many GPUs and machines you need.");
+    if (!parseInteger(gpus) || !parseInteger(nodes)) throw new Error("Enter how many GPUs and machines you need.");
     if (start !== "now" && !starts_at || !length_ms && !ends_at) throw new Error("Enter a date and a time.");
     return {
       site,
-      gpus: whole(gpus),
-      nodes: whole(nodes),
-      ...start !== "now" && { starts_at: iso(moment(starts_at) ?? 0) },
-      ...length_ms ? { duration_ms: Number(length_ms) } : { ends_at: iso(moment(ends_at) ?? 0) },
+      gpus: parseInteger(gpus),
+      nodes: parseInteger(nodes),
+      ...start !== "now" && { starts_at: iso(parseDateTime(starts_at) ?? 0) },
+      ...length_ms ? { duration_ms: Number(length_ms) } : { ends_at: iso(parseDateTime(ends_at) ?? 0) },
     };
   }
 
@@ -104,22 +104,23 @@ class BookingForm {
     const shown = this.quote;
     if (!shown) throw new Error("Wait for the price.");
     const { model, postponed, starts_at, ends_at } = shown;
-    // Other times than those asked for are booked only while the button names them.
+    // If the GPUs are free only later, the quote's times replace the typed ones. The button names them.
     const body = { ...this.#request(), model, ...postponed && { starts_at, ends_at, duration_ms: undefined } };
-    const { price } = await ask(query("/v1/quotes/booking", /** @type {any} */ (body)));
+    const { price } = await callApi(withQuery("/v1/quotes/booking", /** @type {any} */ (body)));
     if (price !== shown.price) {
-      await this.#offers.watch("changed");
+      await this.#quotes.watch("changed");
       throw new Error("The price has just changed, so nothing was booked. Check the new price, and try again.");
     }
-    const { booking_id } = await ask("/v1/bookings", { method: "POST", body, key });
-    go(`${base}gpus/${booking_id}`);
+    const { booking_id } = await callApi("/v1/bookings", { method: "POST", body, key });
+    navigate(`${base}gpus/${booking_id}`);
   }
 
-  /** Turn to the first location and model that is free, unless the customer has begun to choose. @param {Site[]} sites */
+  /** Turn to the first location and model that is free, unless the customer has begun to choose.
+   * @param {Site[]} sites */
   async #findFree(sites) {
     const untouched = JSON.stringify(this.values), request = this.#request();
     for (const place of sites.flatMap(({ site, models }) => models.map((model) => ({ site, model })))) {
-      const quote = await ask(query("/v1/quotes/booking", { ...request, ...place })).catch(() => null);
+      const quote = await callApi(withQuery("/v1/quotes/booking", { ...request, ...place })).catch(() => null);
       if (JSON.stringify(this.values) !== untouched) return;
       if (quote && !quote.postponed) {
         Object.assign(this.values, place);
@@ -131,32 +132,32 @@ class BookingForm {
   /** @param {Site[]} sites */
   view(sites) {
     if (!sites.length) return notice("plain", "There are no GPUs to book at the moment.");
-    const { values } = this, site = sites.find((one) => one.site === values.site) ?? sites[0];
+    const { values } = this, site = sites.find((candidate) => candidate.site === values.site) ?? sites[0];
     const isOpening = !values.site;
     [values.site, this.#models] = [site.site, site.models];
     if (!site.models.includes(values.model)) values.model = site.models[0];
     if (isOpening && (sites.length > 1 || site.models.length > 1)) this.#findFree(sites);
-    this.#offers.watch(round());
+    this.#quotes.watch(quoteVersion());
     const count = { type: "number", min: 1, required: true };
     const lengths = Object.entries(LENGTHS).map(([text, ms]) => ({ value: String(ms), text }));
     return [
-      fields(
+      fieldRow(
         choice("Location", values, "site", sites.map(({ site, title }) => ({ value: site, text: title }))),
         field("GPUs per machine", values, "gpus", count),
         field("Machines", values, "nodes", count),
       ),
-      fields(
+      fieldRow(
         choice("Start", values, "start", [{ value: "now", text: "Now" }, { value: "later", text: "Later" }]),
         choice("Length", values, "length_ms", [...lengths, { value: "", text: "Until a time that I choose" }]),
       ),
-      (values.start !== "now" || !values.length_ms) && fields(
+      (values.start !== "now" || !values.length_ms) && fieldRow(
         values.start !== "now" && field(`From (${timeZone()})`, values, "starts_at", MOMENT),
         !values.length_ms && field(`Until (${timeZone()})`, values, "ends_at", MOMENT),
       ),
       h(
         "div",
         { class: "wide-tiles gpu-models" },
-        tiles("GPU model", values, "model", site.models.map((one) => this.#tile(one))),
+        tiles("GPU model", values, "model", site.models.map((model) => this.#tile(model))),
       ),
       this.#charge(),
     ];
@@ -164,7 +165,7 @@ class BookingForm {
 
   /** @param {string} model */
   #tile(model) {
-    const { quote, problem } = this.#offers.value?.get(model) ?? {};
+    const { quote, problem } = this.#quotes.value?.get(model) ?? {};
     const free = quote?.postponed ? `Next free ${when(Date.parse(quote.starts_at))}` : "Free at that time";
     return {
       value: model,
@@ -175,14 +176,14 @@ class BookingForm {
   }
 
   #charge() {
-    const { quote } = this, problem = this.#offers.problem || this.#offers.current?.get(this.values.model)?.problem;
+    const { quote } = this, problem = this.#quotes.problem || this.#quotes.current?.get(this.values.model)?.problem;
     if (problem) return refusalView(problem);
     return h(
       "div",
       { class: "quote", "aria-busy": String(!quote) },
       quote?.postponed && notice("warn", "These GPUs are taken at that time. You can book the next free time."),
       h("p", null, quote ? `${gpusOf(quote)}, ${during(quote.starts_at, quote.ends_at)} (${timeZone()})` : "…"),
-      total("Total", quote),
+      totalView("Total", quote),
       quiet("You pay for the time that you have the GPUs, used or not. A server for them costs its plan's price."),
     );
   }
@@ -191,13 +192,16 @@ class BookingForm {
 /** @param {Booking} booking */
 export function extendDialog(booking) {
   const path = `/v1/bookings/${booking.booking_id}`, end_ms = Date.parse(booking.ends_at);
-  const values = { until: localMoment(end_ms + HOUR_MS) };
-  const body = () => ({ ends_at: iso(moment(values.until) ?? end_ms) });
-  /** @type {Preview<Quote>} */ const quote = new Preview(body, (asked) => ask(query(`${path}/quote`, asked)));
+  const values = { until: dateTimeValue(end_ms + HOUR_MS) };
+  const body = () => ({ ends_at: iso(parseDateTime(values.until) ?? end_ms) });
+  /** @type {Preview<Quote>} */ const quote = new Preview(
+    body,
+    (request) => callApi(withQuery(`${path}/quote`, request)),
+  );
   /** @param {[string, number]} length */
   const shortcut = ([name, ms]) => {
     const onclick = () => {
-      values.until = localMoment(end_ms + ms);
+      values.until = dateTimeValue(end_ms + ms);
       draw();
     };
     return h("button", { type: "button", onclick }, `By ${name}`);
@@ -205,7 +209,7 @@ export function extendDialog(booking) {
   formDialog(`Extend the booking of ${gpusOf(booking)}`, {
     button: "Extend",
     content() {
-      quote.watch(round());
+      quote.watch(quoteVersion());
       const { current, problem } = quote;
       return [
         h("p", null, `It ends ${when(end_ms)}. It can go on at the same price, for as long as its GPUs are free.`),
@@ -214,13 +218,13 @@ export function extendDialog(booking) {
         problem ? refusalView(problem) : h(
           "div",
           { class: "quote", "aria-busy": String(!current) },
-          total("Additional cost", current),
+          totalView("Additional cost", current),
           current && quiet(`The whole booking then costs ${money(current.amount, current.currency)}.`),
         ),
       ];
     },
     isReady: () => quote.current !== null,
-    submit: (key) => ask(`${path}/extend`, { method: "POST", body: body(), key }),
+    submit: (key) => callApi(`${path}/extend`, { method: "POST", body: body(), key }),
   });
 }
 
@@ -244,6 +248,6 @@ export function endDialog(booking) {
       field(`Type ${count}, the number of its GPUs, to confirm`, values, "typed", { inputmode: "numeric" }),
     ],
     isReady: () => values.typed.trim() === count,
-    submit: (key) => ask(`/v1/bookings/${booking.booking_id}/end`, { method: "POST", key }),
+    submit: (key) => callApi(`/v1/bookings/${booking.booking_id}/end`, { method: "POST", key }),
   });
 }

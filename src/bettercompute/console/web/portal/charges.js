@@ -1,6 +1,6 @@
 // @ts-check
 /** What something will cost, from the API's quotes. Every action that starts a charge states it with these parts. */
-import { ask, read } from "../api.js";
+import { callApi, read } from "../api.js";
 import { formDialog } from "../dialog.js";
 import { h } from "../dom.js";
 import { hourlyPrice, money, unitPrice } from "../money.js";
@@ -30,7 +30,7 @@ export const KINDS = {
   "backup-plan": "Automatic backups",
 };
 
-/** The address of a quote. A list repeats its parameter, and what is empty is left out.
+/** The URL of a quote. A list repeats its parameter, and what is empty is left out.
  * @param {string} route @param {Record<string, any>} [parameters] */
 export function quotePath(route, parameters = {}) {
   const query = new URLSearchParams();
@@ -49,7 +49,7 @@ export function readQuote(path) {
 
 /** Throw unless the price is still the one that was shown. @param {string} path @param {Quote | null} shown */
 export async function confirmQuote(path, shown) {
-  const { monthly, hourly, currency } = await ask(path);
+  const { monthly, hourly, currency } = await callApi(path);
   if (monthly === shown?.monthly && hourly === shown?.hourly && currency === shown?.currency) return;
   throw new Error("The price has just changed, so nothing was ordered. Check the new price, and try again.");
 }
@@ -60,9 +60,8 @@ const isZero = (amount) => !/[1-9]/.test(amount);
 /** @param {Line} line */
 function nameOf({ kind, item, quantity, unit }) {
   if (kind === "volume" && item) return `${KINDS[item]}, ${number(Number(quantity))} ${unit}`;
-  const count = Number(quantity),
-    name = [KINDS[kind] ?? kind, kind === "instance" ? planTitle(item) : kind !== "backup-plan" && item].filter(Boolean)
-      .join(" ");
+  const count = Number(quantity), itemName = kind === "instance" ? planTitle(item) : kind !== "backup-plan" && item;
+  const name = [KINDS[kind] ?? kind, itemName].filter(Boolean).join(" ");
   return unit ? `${name}, ${number(count)} ${unit}` : count === 1 ? name : `${name} × ${count}`;
 }
 
@@ -149,7 +148,7 @@ export function chargeDialog(
   { quote, content = () => null, isReady = () => true, submit, isUsuallyFree, ...form },
 ) {
   /** @type {Quote | null} */ let shown = null;
-  let mayBeDone = false;
+  let mayHaveSucceeded = false;
   function charge() {
     shown = null;
     try {
@@ -167,11 +166,11 @@ export function chargeDialog(
     isReady: () => shown !== null && isReady(),
     async submit(key) {
       // After a lost answer the quote may already include this change.
-      if (!mayBeDone) await confirmQuote(quote(), shown);
+      if (!mayHaveSucceeded) await confirmQuote(quote(), shown);
       try {
         await submit(key);
       } catch (failure) {
-        mayBeDone = /** @type {import("../api.js").Failure} */ (failure).isRefusal === false;
+        mayHaveSucceeded = /** @type {import("../api.js").Failure} */ (failure).isRefusal === false;
         throw failure;
       }
     },

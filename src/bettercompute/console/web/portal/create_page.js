@@ -1,20 +1,20 @@
 // @ts-check
 /** Create a server: the sections of the order, and beside them its summary and its price. */
-import { reread } from "../api.js";
+import { rereadAll } from "../api.js";
 import { h } from "../dom.js";
-import { base, draw, frame, go, hasSelfService, refusal } from "../frame.js";
+import { base, draw, frame, hasSelfService, navigate, whyForbidden } from "../frame.js";
 import { quiet } from "../lists.js";
 import { sizeOf } from "../money.js";
 import { counted, listed } from "../words.js";
 import { ordersInShop } from "./account.js";
 import { brand } from "./brand.js";
 import { confirmQuote, quoteLines, quotePath, quoteRates, quoteTotal, readQuote } from "./charges.js";
-import { BUYER } from "./networking.js";
+import { SELF_SERVICE } from "./networking.js";
 import { firstValues, orderOf, pricedPart, problemsOf, requestOf, sectionOf } from "./order_draft.js";
 import { quotaLeft, readOffer } from "./order_offer.js";
 import { forgetUnanswered, orderOnce, readOrdered, unanswered } from "./order_once.js";
 import { isLockedOut, SECTIONS } from "./order_sections.js";
-import { emptyState, loaded, notice, pageHead, panel } from "../parts.js";
+import { emptyState, notice, pageHead, panel, whenLoaded } from "../parts.js";
 import { isAtLimit } from "./spending_limit.js";
 import { titleOf } from "./systems.js";
 import { sentence } from "./sentence.js";
@@ -22,7 +22,7 @@ import { sentence } from "./sentence.js";
 /** @typedef {import("./order_draft.js").Order} Order */
 /** @typedef {import("./order_draft.js").Section} Section */
 /** @typedef {import("./charges.js").Quoted} Quoted */
-/** `query`: that of the address which it began with. `wasTried`: what is missing now counts as an error.
+/** `query`: the URL's query when the form was begun. `wasTried`: what is missing now counts as an error.
  * @typedef {{query: string, values: Record<string, any>, wasTried?: boolean, isBusy?: boolean, failure?: Error}} Form */
 
 /** It outlasts a look at another page. @type {Form | null} */
@@ -42,14 +42,14 @@ function content() {
   }
   const ordered = !form?.isBusy && readOrdered();
   if (ordered) return orderedView(ordered);
-  return loaded(readOffer(), (offer) => {
+  return whenLoaded(readOffer(), (offer) => {
     if (!offer.plans.length) {
       return panel("", {}, emptyState("server", "No plans are available to you yet", "Contact support for one."));
     }
     if (form?.query !== location.search) {
       form = { query: location.search, values: { ...firstValues(offer), title: unanswered()?.title } };
-      // The list may be older than the backup that the address names.
-      if (!orderOf(offer, form.values).image) reread();
+      // The list may be older than the backup that the URL names.
+      if (!orderOf(offer, form.values).image) rereadAll();
     }
     return formView(form, orderOf(offer, form.values));
   });
@@ -60,7 +60,7 @@ function orderedView({ instance_id, name, title }) {
   function close() {
     forgetUnanswered();
     form = null;
-    reread();
+    rereadAll();
   }
   const actions = h(
     "div",
@@ -81,12 +81,12 @@ function formView(shown, order) {
       shown.wasTried || section === "plan" && order.plan || section === "system" && order.values.image
     ),
   );
-  const failure = shown.failure ?? quoted?.failure, concerned = failure && sectionOf(failure);
-  if (concerned) errors.set(concerned, sentence(failure.message));
+  const failure = shown.failure ?? quoted?.failure, failedSection = failure && sectionOf(failure);
+  if (failedSection) errors.set(failedSection, sentence(failure.message));
   const views = /** @type {Section[]} */ (Object.keys(SECTIONS)).map((name) =>
     sectionView(name, order, errors.get(name))
   );
-  const isPlaced = concerned && views.some((view) => view && view.props.key === concerned);
+  const isShownInSection = failedSection && views.some((view) => view && view.props.key === failedSection);
   function oninput() {
     delete shown.failure;
     // Not at once: a choice has not reported its new value yet, and a drawing would undo it.
@@ -96,20 +96,21 @@ function formView(shown, order) {
     "form",
     // It has no submit button, so that Enter in a field orders nothing.
     { class: "order", onsubmit: () => false, oninput, "data-draft": order.values.user_data.trim() !== "" },
-    h("div", { class: "sections" }, hindrance(order), views),
+    h("div", { class: "sections" }, cannotOrderNotice(order), views),
     h(
       "section",
       { class: "order-summary", "aria-label": "Summary" },
-      recap(order, quoted),
+      summaryView(order, quoted),
       h(
         "div",
         { class: "checkout" },
-        !shown.isBusy && outcome(isPlaced ? null : failure),
+        !shown.isBusy && generalError(isShownInSection ? null : failure),
         quoted ? quoteTotal(quoted) : h("p", { class: "quiet" }, [...problems.values()][0]),
         h("button", {
           type: "button",
           class: "main",
-          disabled: Boolean(refusal(BUYER)) || isAtLimit() || Boolean(quoted && !quoted.quote && !quoted.failure),
+          disabled: Boolean(whyForbidden(SELF_SERVICE)) || isAtLimit() ||
+            Boolean(quoted && !quoted.quote && !quoted.failure),
           "aria-busy": String(Boolean(shown.isBusy)),
           onclick: () => submit(shown, order, () => confirmQuote(path, quoted?.quote ?? null)),
         }, shown.isBusy ? "Creating…" : "Create server"),
@@ -135,14 +136,14 @@ function sectionView(name, order, error) {
 
 /** Why no order is possible, whatever is chosen. The frame tells of a suspension and of the spending limit.
  * @param {Order} order */
-function hindrance({ offer }) {
+function cannotOrderNotice({ offer }) {
   if (frame.me?.role === "viewer") return notice("plain", "You can look at plans and prices, but you may not order.");
   return quotaLeft(offer, "instances") === 0 &&
     notice("warn", "You have as many servers as your quota allows. Delete one, or contact support to raise the quota.");
 }
 
 /** What went wrong that concerns no section. @param {Error | null | undefined} failure */
-function outcome(failure) {
+function generalError(failure) {
   const title = unanswered()?.title, isLost = /** @type {any} */ (failure)?.isRefusal === false;
   const text = title && (!failure || isLost)
     ? `Your order of ${title} got no answer, and the server does not exist so far. Try again: it will not be created twice.`
@@ -151,7 +152,7 @@ function outcome(failure) {
 }
 
 /** @param {Order} order @param {Quoted | null} quoted */
-function recap(order, quoted) {
+function summaryView(order, quoted) {
   const { values, title, location, image, plan, login } = order;
   /** @type {Record<string, string>} */
   const logins = {
@@ -197,12 +198,12 @@ async function submit(shown, order, checkPrice) {
     try {
       const { instance_id } = await orderOnce(requestOf(order), checkPrice);
       form = null;
-      if (location.pathname === `${base}create`) go(`${base}servers/${instance_id}`);
+      if (location.pathname === `${base}create`) navigate(`${base}servers/${instance_id}`);
     } catch (failure) {
       shown.failure = /** @type {Error} */ (failure);
     }
     shown.isBusy = false;
-    reread();
+    rereadAll();
   }
   draw();
   // After the drawing.

@@ -1,17 +1,17 @@
 // @ts-check
 /** The servers that the customer rents whole: their list, and one server's power and serial console.
- * The address names the last request of each kind, so a reload goes on following it. */
-import { ask, read } from "../api.js";
-import { attempt, formDialog } from "../dialog.js";
+ * The URL's parameters `power` and `console` hold the ids of the last requests, so a reload goes on following them. */
+import { callApi, read } from "../api.js";
+import { formDialog, runAction } from "../dialog.js";
 import { h } from "../dom.js";
-import { asked, base, hasSelfService, offer, refusal, want } from "../frame.js";
-import { BUYER } from "../instance_dialog.js";
-import { facts, pageLinks, pre, query, table, time } from "../lists.js";
+import { base, buttonIfAllowed, hasSelfService, isAllowed, setUrlParams, urlParam } from "../frame.js";
+import { SELF_SERVICE } from "../instance_dialog.js";
+import { facts, pageLinks, pre, table, time, withQuery } from "../lists.js";
 import { money } from "../money.js";
 import { serialText } from "../serial_text.js";
 import { brand } from "./brand.js";
 import { readQuote } from "./charges.js";
-import { badge, columns, emptyState, loaded, notice, pageHead, panel, progress, setting } from "../parts.js";
+import { badge, columns, emptyState, notice, pageHead, panel, progress, settingRow, whenLoaded } from "../parts.js";
 import { imageTitle, planTitle, supportLink } from "./server_facts.js";
 
 /** A server as `GET /v1/servers/NAME` answers it. @typedef {Record<string, any>} Server */
@@ -27,7 +27,7 @@ const INTERRUPTIONS = {
 };
 
 /** What the console of one request has shown so far. */
-let serial = { request_id: "", offset: 0, pieces: /** @type {{data_base64: string}[]} */ ([]), text: "" };
+let serial = { request_id: "", offset: 0, chunks: /** @type {{data_base64: string}[]} */ ([]), text: "" };
 
 export function dedicatedPage(name = "") {
   if (hasSelfService()) return name ? serverPage(name) : listPage();
@@ -43,7 +43,9 @@ const powerOf = ({ power }) =>
 
 /** @param {Server} server */
 const locationOf = ({ site }) =>
-  read("/v1/locations", LOCATIONS_EVERY_MS).value?.items.find((/** @type {Server} */ one) => one.site === site)
+  read("/v1/locations", LOCATIONS_EVERY_MS).value?.items.find((/** @type {Server} */ location) =>
+    location.site === site
+  )
     ?.title ??
     site;
 
@@ -61,8 +63,8 @@ function listPage() {
   const none = emptyState("dedicated", "No dedicated servers", "A server appears here when it is ready for you.");
   return [
     pageHead("Dedicated servers", { actions: order }),
-    loaded(
-      read(query("/v1/servers", { after: asked("after") })),
+    whenLoaded(
+      read(withQuery("/v1/servers", { after: urlParam("after") })),
       ({ items, next }) => [panel("", {}, items.length ? list(items) : none), pageLinks(next)],
     ),
   ];
@@ -75,9 +77,9 @@ function serverPage(name) {
   if (!server) {
     const unknown = reading.failure?.isRefusal &&
       panel("", {}, emptyState("search", "This server does not exist in your account", ""));
-    return [pageHead("Dedicated server", { back }), unknown || loaded(reading, () => null)];
+    return [pageHead("Dedicated server", { back }), unknown || whenLoaded(reading, () => null)];
   }
-  const { quote } = readQuote(`/v1/servers/${name}/quote`), mayUse = !refusal(BUYER);
+  const { quote } = readQuote(`/v1/servers/${name}/quote`), mayUse = isAllowed(SELF_SERVICE);
   const details = facts({
     Location: locationOf(server),
     Plan: server.plan && planTitle(server.plan),
@@ -89,54 +91,52 @@ function serverPage(name) {
     pageHead(server.name, { back, beside: powerOf(server) }),
     columns(panel("Details", {}, details), powerPanel(server, mayUse)),
     mayUse && consolePanel(server),
-    panel(
-      "",
-      {},
-      setting("Reinstall or cancel", ["We do this for you. Please ", supportLink(), "."]),
-    ),
+    panel("", {}, settingRow("Reinstall or cancel", ["We do this for you. Please ", supportLink(), "."])),
   ];
 }
 
-/** Send a request, and note it in the address.
+/** Send a request, and note it in the URL.
  * @param {Server} server @param {"power" | "console"} kind @param {any} [body] @param {string} [key] */
 async function send({ name }, kind, body, key) {
-  const { request_id } = await ask(`/v1/servers/${name}/${kind}`, { method: "POST", body, key });
-  if (location.pathname === `${LIST}/${name}`) want({ [kind]: request_id });
+  const { request_id } = await callApi(`/v1/servers/${name}/${kind}`, { method: "POST", body, key });
+  if (location.pathname === `${LIST}/${name}`) setUrlParams({ [kind]: request_id });
 }
 
 /** Follow a request until it has ended, and all of its output is read.
  * @param {Server} server @param {string} request_id */
 function readRequest({ name }, request_id, offset = 0) {
   const path = `/v1/servers/${name}/requests/${encodeURIComponent(request_id)}?from_offset=${offset}`;
+  // With `Infinity`, this looks at the last answer without polling.
   const { value, failure } = read(path, Infinity), hasEnded = ["succeeded", "failed"].includes(value?.state);
   return hasEnded || failure ? { value, failure } : read(path, REQUEST_EVERY_MS);
 }
 
-const failed = () => notice("bad", h("p", null, "That did not work. Try again, or ", supportLink(), "."));
+const failureNotice = () => notice("bad", h("p", null, "That did not work. Try again, or ", supportLink(), "."));
 
 /** @param {Server} server @param {boolean} mayUse */
 function powerPanel(server, mayUse) {
-  const request = mayUse && asked("power") ? readRequest(server, asked("power")).value : null;
+  const request = mayUse && urlParam("power") ? readRequest(server, urlParam("power")).value : null;
   /** @param {string} name @param {string} action */
-  const harmless = (name, action) => offer(name, BUYER, () => attempt(() => send(server, "power", { action })));
+  const unconfirmedButton = (name, action) =>
+    buttonIfAllowed(name, SELF_SERVICE, () => runAction(() => send(server, "power", { action })));
   return panel(
     "Power",
     {
       lead: server.power
         ? [`It was ${server.power} at the last check, `, time(server.power_at), "."]
         : "It was not checked yet.",
-      actions: harmless("Check", "status"),
+      actions: unconfirmedButton("Check", "status"),
     },
     request?.state === "waiting" && progress("Your request waits for its turn."),
     request?.state === "running" && progress("Your request is under way."),
     request?.state === "succeeded" && notice("good", "Your request is done."),
-    request?.state === "failed" && failed(),
+    request?.state === "failed" && failureNotice(),
     mayUse && h(
       "div",
       { key: "actions", class: "actions" },
-      harmless("Power on", "on"),
+      unconfirmedButton("Power on", "on"),
       Object.entries(INTERRUPTIONS).map(([action, { verb }]) =>
-        offer(`${verb}…`, BUYER, () => powerDialog(server, action))
+        buttonIfAllowed(`${verb}…`, SELF_SERVICE, () => powerDialog(server, action))
       ),
     ),
   );
@@ -155,24 +155,24 @@ function powerDialog(server, action) {
 
 /** @param {Server} server */
 function consolePanel(server) {
-  const request_id = asked("console");
-  if (serial.request_id !== request_id) serial = { request_id, offset: 0, pieces: [], text: "" };
+  const request_id = urlParam("console");
+  if (serial.request_id !== request_id) serial = { request_id, offset: 0, chunks: [], text: "" };
   const reading = request_id ? readRequest(server, request_id, serial.offset) : null, request = reading?.value;
   if (request?.next_offset > serial.offset) {
-    serial.pieces.push(...request.output);
-    Object.assign(serial, { offset: request.next_offset, text: serialText(serial.pieces) });
+    serial.chunks.push(...request.output);
+    Object.assign(serial, { offset: request.next_offset, text: serialText(serial.chunks) });
   }
   const state = request?.state ?? (reading && !reading.failure && "running");
   return panel(
     "Serial console",
     {
       lead: "Shows what the server prints, for 10 minutes. It takes no input.",
-      actions: offer("Watch", BUYER, () => attempt(() => send(server, "console"))),
+      actions: buttonIfAllowed("Watch", SELF_SERVICE, () => runAction(() => send(server, "console"))),
     },
     state === "waiting" && progress("Your request waits for its turn."),
     state === "running" && progress("Watching the console."),
     state === "succeeded" && notice("plain", "The console is closed."),
-    state === "failed" && failed(),
+    state === "failed" && failureNotice(),
     serial.text && pre(serial.text),
   );
 }

@@ -17,19 +17,27 @@ import {
   renameFirewallDialog,
 } from "../firewall_dialogs.js";
 import { namesFirewall, portsInBrief, rulesTable } from "../firewall_rules.js";
-import { base, customer, go, hasSelfService, refusal } from "../frame.js";
-import { quiet, readAll, table } from "../lists.js";
+import { base, hasSelfService, isAllowed, navigate, signedInCustomer } from "../frame.js";
+import { quiet, readAllPages, table } from "../lists.js";
 import { deleteReservedButton, readReserved } from "../routers.js";
 import { counted } from "../words.js";
-import { button, BUYER, isChangeable, readServers, rowButtons, serverCell, titleOf } from "./networking.js";
-import { deleteWhenUnused, obstaclesIn, serverObstacle } from "./obstacles.js";
-import { badge, emptyState, loaded, notice, pageHead, panel } from "../parts.js";
+import {
+  actionButton,
+  isChangeable,
+  readServers,
+  rowButtons,
+  SELF_SERVICE,
+  serverCell,
+  titleOf,
+} from "./networking.js";
+import { deleteWhenUnused, findWhenLoaded, serverObstacle } from "./obstacles.js";
+import { badge, emptyState, notice, pageHead, panel, whenLoaded } from "../parts.js";
 
 /** @typedef {Record<string, any>} Values */
 
 const LIST = { name: "Firewalls", href: `${base}firewalls` };
 const PURPOSE = "A firewall lets in only the ports that its rules allow. Several servers can share one.";
-const SEARCHED_FROM = 8;
+const SEARCH_BOX_FROM = 8;
 
 /** @param {Values} firewall */
 const hrefOf = ({ firewall_id }) => `${LIST.href}/${firewall_id}`;
@@ -41,21 +49,22 @@ export const firewallLink = (firewall) => h("a", { class: "link name", href: hre
 export const firewallsPage = (id) => id ? firewallPage(id) : listPage();
 
 function listPage() {
-  const reading = readAll("/v1/firewalls"), hasSome = Boolean(reading.value?.length);
-  const open = () => newFirewallDialog({ owner: customer(), onCreated: (created) => go(hrefOf(created)) });
-  const create = button("Create a firewall…", BUYER, open, { kind: "main" });
+  const reading = readAllPages("/v1/firewalls"), hasSome = Boolean(reading.value?.length);
+  const open = () =>
+    newFirewallDialog({ owner: signedInCustomer(), onCreated: (created) => navigate(hrefOf(created)) });
+  const create = actionButton("Create a firewall…", SELF_SERVICE, open, { kind: "main" });
   const hint = !hasSelfService() && quiet("Set each server's rules in its Networking tab.");
   /** @param {Values[]} firewalls */
   const list = (firewalls) =>
     table(firewalls, "firewall_id", {
-      Name: (one) => [firewallLink(one), h("div", { class: "quiet anywhere" }, one.description)],
+      Name: (firewall) => [firewallLink(firewall), h("div", { class: "quiet anywhere" }, firewall.description)],
       "Open ports": ({ inbound }) => portsInBrief(inbound),
       "Used by": ({ member_count }) =>
         member_count ? h("span", { class: "state" }, counted(member_count, "server")) : badge("plain", "Not in use"),
     });
   return [
     pageHead("Firewalls", hasSome ? { lead: PURPOSE, actions: create } : {}),
-    loaded(
+    whenLoaded(
       reading,
       (all) => panel("", {}, hasSome ? list(all) : emptyState("firewall", "No firewalls yet", PURPOSE, hint || create)),
     ),
@@ -71,24 +80,25 @@ function firewallPage(id) {
       pageHead("Firewall", { back: LIST }),
       isGone
         ? emptyState("search", "This firewall does not exist", "It may have been deleted.")
-        : loaded(reading, () => null),
+        : whenLoaded(reading, () => null),
     ];
   }
   const { description, outdated, rules, outbound_rules } = firewall;
-  // Read with the page, so that an unused firewall gets its question at once.
-  const obstacles = () => usesOf(firewall);
-  if (!refusal(BUYER)) obstacles();
+  // Prefetch, so that "Delete…" of an unused firewall goes straight to the confirmation.
+  const obstacles = () => readUses(firewall);
+  if (isAllowed(SELF_SERVICE)) obstacles();
   const remove = () =>
     deleteWhenUnused(
       titleOf(firewall),
       obstacles,
-      () => deleteFirewallDialog(firewall, { onDeleted: () => go(LIST.href) }),
+      () => deleteFirewallDialog(firewall, { onDeleted: () => navigate(LIST.href) }),
     );
   const actions = !outdated && [
-    button("Rename…", BUYER, () => renameFirewallDialog(firewall)),
-    button("Delete…", BUYER, remove, { kind: "danger" }),
+    actionButton("Rename…", SELF_SERVICE, () => renameFirewallDialog(firewall)),
+    actionButton("Delete…", SELF_SERVICE, remove, { kind: "danger" }),
   ];
-  const edit = !outdated && button("Edit rules…", BUYER, () => firewallRulesDialog(firewall), { kind: "main" });
+  const edit = !outdated &&
+    actionButton("Edit rules…", SELF_SERVICE, () => firewallRulesDialog(firewall), { kind: "main" });
   return [
     pageHead(titleOf(firewall), { back: LIST, lead: description, actions }),
     outdated && notice(
@@ -105,13 +115,13 @@ function firewallPage(id) {
       "Outbound rules",
       {
         lead: "A server can connect to what any of its firewalls allows, unless we block that port.",
-        actions: !outdated && button("Edit outbound rules…", BUYER, () => outboundRulesDialog(firewall)),
+        actions: !outdated && actionButton("Edit outbound rules…", SELF_SERVICE, () => outboundRulesDialog(firewall)),
       },
       outbound_rules.length
         ? rulesTable(outbound_rules, "Destinations")
         : quiet("This firewall allows no outbound traffic."),
     ),
-    loaded(readServers(), (servers) => membersPanel(firewall, servers)),
+    whenLoaded(readServers(), (servers) => membersPanel(firewall, servers)),
   ];
 }
 
@@ -120,10 +130,13 @@ const uses = (server, { firewall_id }) => firewallIds(server).includes(firewall_
 
 /** @param {Values} server @param {Values} firewall */
 const removeButton = (server, firewall, name = "Remove…") =>
-  button(name, BUYER, () => chooseFirewallsDialog(server, { without: firewall }), { of: titleOf(server), server });
+  actionButton(name, SELF_SERVICE, () => chooseFirewallsDialog(server, { without: firewall }), {
+    subject: titleOf(server),
+    server,
+  });
 
 /** Everything for which the API refuses to delete a firewall. @param {Values} firewall */
-function usesOf(firewall) {
+function readUses(firewall) {
   /** @param {string} rule */
   const namesIt = (rule) => namesFirewall(rule, firewall.name);
   /** @param {Values} other @param {Values[]} rules @param {(firewall: Values) => unknown} edit */
@@ -131,39 +144,40 @@ function usesOf(firewall) {
     other.firewall_id !== firewall.firewall_id && rules.some(({ rule }) => namesIt(rule))
       ? [{
         text: ["A rule of the firewall ", firewallLink(other), ` refers to firewall:${firewall.name}.`],
-        button: button("Edit rules…", BUYER, () => edit(other), { of: titleOf(other) }),
+        button: actionButton("Edit rules…", SELF_SERVICE, () => edit(other), { subject: titleOf(other) }),
       }]
       : [];
   /** @param {Values[]} servers @param {Values[]} firewalls @param {Values[]} reserved */
   const find = (servers, firewalls, reserved) => [
-    ...servers.filter((one) => uses(one, firewall))
-      .map((one) => serverObstacle(one, "uses it", removeButton(one, firewall, "Remove firewall…"))),
-    ...servers.filter((one) => !one.firewalls.length && one.allow.some(namesIt)).map((server) =>
+    ...servers.filter((server) => uses(server, firewall))
+      .map((server) => serverObstacle(server, "uses it", removeButton(server, firewall, "Remove firewall…"))),
+    ...servers.filter((server) => !server.firewalls.length && server.allow.some(namesIt)).map((server) =>
       serverObstacle(
         server,
         `has a rule that refers to firewall:${firewall.name}`,
-        button("Edit rules…", BUYER, () => ownRulesDialog(server), { of: titleOf(server), server }),
+        actionButton("Edit rules…", SELF_SERVICE, () => ownRulesDialog(server), { subject: titleOf(server), server }),
       )
     ),
-    ...firewalls.flatMap((one) => [
-      ...namedBy(one, one.rules, firewallRulesDialog),
-      ...namedBy(one, one.outbound_rules, outboundRulesDialog),
+    ...firewalls.flatMap((other) => [
+      ...namedBy(other, other.rules, firewallRulesDialog),
+      ...namedBy(other, other.outbound_rules, outboundRulesDialog),
     ]),
-    ...reserved.filter((one) => !one.instance_id && one.firewalls.includes(firewall.firewall_id))
-      .map((one) => ({ text: `The reserved IP ${one.address} uses it.`, button: deleteReservedButton(one) })),
+    ...reserved.filter((ip) => !ip.instance_id && ip.firewalls.includes(firewall.firewall_id))
+      .map((ip) => ({ text: `The reserved IP ${ip.address} uses it.`, button: deleteReservedButton(ip) })),
   ];
-  return obstaclesIn([readAll("/v1/instances"), readAll("/v1/firewalls"), readReserved(customer())], find);
+  const readings = [readAllPages("/v1/instances"), readAllPages("/v1/firewalls"), readReserved(signedInCustomer())];
+  return findWhenLoaded(readings, find);
 }
 
 /** @param {Values} firewall @returns {Values[]} */
 const candidatesFor = (firewall) =>
-  readServers().value?.filter((one) => !uses(one, firewall) && isChangeable(one)) ?? [];
+  readServers().value?.filter((server) => !uses(server, firewall) && isChangeable(server)) ?? [];
 
 /** @param {Values} firewall @param {Values[]} servers */
 function membersPanel(firewall, servers) {
-  const members = servers.filter((one) => uses(one, firewall));
+  const members = servers.filter((server) => uses(server, firewall));
   const actions = !firewall.outdated && candidatesFor(firewall).length > 0 &&
-    button("Apply to servers…", BUYER, () => applyDialog(firewall));
+    actionButton("Apply to servers…", SELF_SERVICE, () => applyDialog(firewall));
   const list = () =>
     table(members, "instance_id", {
       Server: (server) => [serverCell(server), !server.confirmed && [" ", badge("busy", "Applying")]],
@@ -197,14 +211,20 @@ function applyDialog(firewall) {
       const candidates = candidatesFor(firewall);
       return [
         quiet("A server keeps its other firewalls. Rules of its own are replaced. Nothing restarts."),
-        candidates.length >= SEARCHED_FROM && field("Find a server", values, "search", { type: "search" }),
+        candidates.length >= SEARCH_BOX_FROM && field("Find a server", values, "search", { type: "search" }),
         h("div", { class: "tick-list" }, candidates.filter(isShown).map(option)),
       ];
     },
     body() {
-      const requests = candidatesFor(firewall).filter((one) => ticked[one.instance_id]).map((one) => ({
-        server: { instance_id: one.instance_id, name: one.name, title: one.title, allow: one.allow, os: one.os },
-        firewalls: [...firewallIds(one), firewall.firewall_id],
+      const requests = candidatesFor(firewall).filter((server) => ticked[server.instance_id]).map((server) => ({
+        server: {
+          instance_id: server.instance_id,
+          name: server.name,
+          title: server.title,
+          allow: server.allow,
+          os: server.os,
+        },
+        firewalls: [...firewallIds(server), firewall.firewall_id],
       }));
       return requests.length ? requests : null;
     },

@@ -1,15 +1,23 @@
 // @ts-check
 /** Floating IPs: their table and their dialogs. */
-import { ask } from "../api.js";
+import { callApi } from "../api.js";
 import { checkbox, choice, field, fold, formDialog } from "../dialog.js";
 import { h } from "../dom.js";
 import { openPorts } from "../firewall_rules.js";
-import { quiet, readAll, table } from "../lists.js";
+import { quiet, readAllPages, table } from "../lists.js";
 import { nameFrom, nameHint } from "../names.js";
 import { reverseNameDialog } from "../reverse_name.js";
 import { chargeDialog, quotePath } from "./charges.js";
 import { floatingSetupDialog, setupButton } from "./guest_setup.js";
-import { button, DELETER, isChangeable, OPERATOR, rowButtons, serverCell, titleOf } from "./networking.js";
+import {
+  actionButton,
+  isChangeable,
+  OPERATOR,
+  RIGHT_TO_DELETE,
+  rowButtons,
+  serverCell,
+  titleOf,
+} from "./networking.js";
 import { badge, inlineCopy, notice, tiles } from "../parts.js";
 import { sentence } from "./sentence.js";
 import { NULL_ROUTED } from "./server_state.js";
@@ -42,7 +50,10 @@ export const reverseNames = (records, server) =>
       { key: record.address, class: "reverse-name" },
       records.length > 1 && h("span", { class: "quiet" }, record.address),
       h("span", { class: !record.custom && "quiet" }, record.name ?? "None"),
-      button("Edit…", OPERATOR, () => reverseNameDialog(record), { of: `reverse DNS of ${record.address}`, server }),
+      actionButton("Edit…", OPERATOR, () => reverseNameDialog(record), {
+        subject: `reverse DNS of ${record.address}`,
+        server,
+      }),
     )
   );
 
@@ -51,38 +62,43 @@ const labelOf = (floating) => floating.ordered ? addressOf(floating) : titleOf(f
 
 /** @param {Values} floating */
 export const deleteButton = (floating) =>
-  button("Delete…", DELETER, () => deleteDialog(floating), { of: labelOf(floating) });
+  actionButton("Delete…", RIGHT_TO_DELETE, () => deleteDialog(floating), { subject: labelOf(floating) });
 
-/** `servers`: those that the IPs have or can get. `isOfOne`: it is shown on that server's own page.
- * @param {Values[]} addresses @param {{servers: Values[], records: Values[], isOfOne?: boolean}} around */
-export function floatingTable(addresses, { servers, records, isOfOne = false }) {
+/** `servers`: those that the IPs have or can get. `isOnServerPage`: it is shown on that server's own page.
+ * @param {Values[]} addresses @param {{servers: Values[], records: Values[], isOnServerPage?: boolean}} around */
+export function floatingTable(addresses, { servers, records, isOnServerPage = false }) {
   /** @param {Values} floating */
   const serverOf = (floating) => servers.find(({ instance_id }) => instance_id === floating.instance_id);
   const targets = servers.filter(isChangeable);
-  /** @param {Values} one */
-  function status(one) {
-    const [tone, text] = one.block ? NULL_ROUTED : STATES[one.state] ?? ["plain", one.state], server = serverOf(one);
+  /** @param {Values} floating */
+  function status(floating) {
+    const [tone, text] = floating.block ? NULL_ROUTED : STATES[floating.state] ?? ["plain", floating.state],
+      server = serverOf(floating);
     return [
-      h("div", { class: "reverse-name" }, badge(tone, text), server && !isOfOne && serverCell(server)),
-      one.nat && server && h("div", { class: "quiet" }, "One-to-one NAT: nothing to set up"),
-      one.message && h("div", { class: "quiet" }, sentence(one.message)),
-      one.block && h("div", { class: "alarm" }, `We have blocked it: ${one.block.reason}`),
+      h("div", { class: "reverse-name" }, badge(tone, text), server && !isOnServerPage && serverCell(server)),
+      floating.nat && server && h("div", { class: "quiet" }, "One-to-one NAT: nothing to set up"),
+      floating.message && h("div", { class: "quiet" }, sentence(floating.message)),
+      floating.block && h("div", { class: "alarm" }, `We have blocked it: ${floating.block.reason}`),
     ];
   }
-  /** @param {Values} one */
-  function buttons(one) {
-    const server = serverOf(one), of = titleOf(one);
-    return one.state !== "removing" && rowButtons(
-      server && !one.nat && setupButton(of, () => floatingSetupDialog(server, one)),
-      !isOfOne && targets.length > 0 && button("Assign…", OPERATOR, () => assignDialog([one], targets), { of }),
-      one.instance_id && button("Unassign…", OPERATOR, () => unassignDialog(one), { of, server }),
-      !isOfOne && deleteButton(one),
+  /** @param {Values} floating */
+  function buttons(floating) {
+    const server = serverOf(floating), subject = titleOf(floating);
+    return floating.state !== "removing" && rowButtons(
+      server && !floating.nat && setupButton(subject, () => floatingSetupDialog(server, floating)),
+      !isOnServerPage && targets.length > 0 &&
+        actionButton("Assign…", OPERATOR, () => assignDialog([floating], targets), { subject }),
+      floating.instance_id && actionButton("Unassign…", OPERATOR, () => unassignDialog(floating), { subject, server }),
+      !isOnServerPage && deleteButton(floating),
     );
   }
   return table(addresses, "address_id", {
-    "IP address": (one) => [inlineCopy(addressOf(one)), h("div", { class: "quiet anywhere" }, titleOf(one))],
+    "IP address": (
+      floating,
+    ) => [inlineCopy(addressOf(floating)), h("div", { class: "quiet anywhere" }, titleOf(floating))],
     Status: status,
-    "Reverse DNS": (one) => reverseNames(records.filter(({ prefix }) => prefix === one.prefix), serverOf(one)),
+    "Reverse DNS": (floating) =>
+      reverseNames(records.filter(({ prefix }) => prefix === floating.prefix), serverOf(floating)),
     "": buttons,
   });
 }
@@ -96,7 +112,7 @@ export function orderFloatingDialog() {
   });
   function poolChoice() {
     /** @type {Values[]} */
-    const found = readAll(`/v1/address-pools?ipv6=${values.version === "6"}`, POOLS_EVERY_MS).value ?? [];
+    const found = readAllPages(`/v1/address-pools?ipv6=${values.version === "6"}`, POOLS_EVERY_MS).value ?? [];
     const pools = found.map(({ name }) => name);
     return pools.length > 1 && choice("IP pool", values, "network", [{ value: "", text: "Automatic" }, ...pools]);
   }
@@ -118,20 +134,22 @@ export function orderFloatingDialog() {
     ],
     quote: () => quotePath("/v1/quotes/address", { version: values.version }),
     isReady: () => body().name !== "",
-    submit: (key) => ask("/v1/addresses", { method: "POST", body: body(), key }),
+    submit: (key) => callApi("/v1/addresses", { method: "POST", body: body(), key }),
   });
 }
 
 /** Give one of the floating IPs to one of the servers. @param {Values[]} addresses @param {Values[]} servers */
 export function assignDialog(addresses, servers) {
   const first = addresses.find(({ instance_id }) => !instance_id) ?? addresses[0];
-  // A waiting IP is assigned again to force it, and any other to move it.
-  const suggested = servers.find((one) => (one.instance_id === first.instance_id) === (first.state === "waiting"));
+  // Suggest a waiting IP's own server, to force the assignment, and otherwise another server.
+  const suggested = servers.find((candidate) =>
+    (candidate.instance_id === first.instance_id) === (first.state === "waiting")
+  );
   const values = { name: first.name, instance: (suggested ?? servers[0]).instance_id, force: false };
   const floating = () => addresses.find(({ name }) => name === values.name) ?? first;
   const server = () => servers.find(({ instance_id }) => instance_id === values.instance) ?? servers[0];
   // Each IP address keeps its own setting.
-  const nat = Object.fromEntries(addresses.map((one) => [one.name, one.nat]));
+  const nat = Object.fromEntries(addresses.map((ip) => [ip.name, ip.nat]));
   function effects() {
     const { instance_id, instance_name, address } = floating(), { inbound, allow } = server();
     const leavesAnother = instance_id && instance_id !== values.instance;
@@ -146,8 +164,8 @@ export function assignDialog(addresses, servers) {
   formDialog("Assign a floating IP", {
     button: "Assign",
     content: () => [
-      choice("Floating IP", values, "name", addresses.map((one) => ({ value: one.name, text: optionText(one) }))),
-      choice("Server", values, "instance", servers.map((one) => ({ value: one.instance_id, text: titleOf(one) }))),
+      choice("Floating IP", values, "name", addresses.map((ip) => ({ value: ip.name, text: optionText(ip) }))),
+      choice("Server", values, "instance", servers.map((vm) => ({ value: vm.instance_id, text: titleOf(vm) }))),
       h("div", { class: "part" }, effects()),
       !floating().address.includes(":") && checkbox("No setup inside the server (one-to-one NAT)", nat, values.name),
       h(
@@ -165,7 +183,7 @@ export function assignDialog(addresses, servers) {
     ],
     async submit(key) {
       const target = server(), body = { instance: target.instance_id, force: values.force, nat: nat[values.name] };
-      const assigned = await ask(`${pathOf(floating())}/assign`, { method: "POST", body, key });
+      const assigned = await callApi(`${pathOf(floating())}/assign`, { method: "POST", body, key });
       if (!assigned.nat) floatingSetupDialog(target, assigned);
     },
   });
@@ -179,7 +197,7 @@ const unassignDialog = (floating) =>
   formDialog(`Unassign ${titleOf(floating)}`, {
     button: "Unassign",
     content: () => h("p", null, `${addressOf(floating)} stops answering. It stays yours, and is billed as before.`),
-    submit: (key) => ask(`${pathOf(floating)}/unassign`, { method: "POST", key }),
+    submit: (key) => callApi(`${pathOf(floating)}/unassign`, { method: "POST", key }),
   });
 
 /** @param {Values} floating */
@@ -191,5 +209,5 @@ const deleteDialog = (floating) =>
       h("p", null, `${addressOf(floating)} stops answering, and its reverse DNS is lost. Any charge for it ends now.`),
       h("p", null, "Another customer may get this IP address, and you cannot get it back."),
     ],
-    submit: () => ask(pathOf(floating), { method: "DELETE" }),
+    submit: () => callApi(pathOf(floating), { method: "DELETE" }),
   });

@@ -2,14 +2,14 @@
 /** The customer's bookings of GPUs: their list, and one booking with how to use it. */
 import { read } from "../api.js";
 import { h } from "../dom.js";
-import { asked, base, hasSelfService, offer, refusal } from "../frame.js";
-import { BUYER } from "../instance_dialog.js";
-import { facts, pageLinks, query, readAll, table, time } from "../lists.js";
+import { base, buttonIfAllowed, hasSelfService, isAllowed, urlParam } from "../frame.js";
+import { SELF_SERVICE } from "../instance_dialog.js";
+import { facts, pageLinks, readAllPages, table, time, withQuery } from "../lists.js";
 import { money, unitPrice } from "../money.js";
-import { are, counted, during, number, size, timeZone, when } from "../words.js";
-import { ENDER, mayBook } from "./account.js";
+import { counted, countWithVerb, during, number, size, timeZone, when } from "../words.js";
+import { mayBook, SELF_SERVICE_EVEN_IF_SUSPENDED } from "./account.js";
 import { bookDialog, endDialog, extendDialog, gpusOf, readSites } from "./booking_dialogs.js";
-import { badge, columns, emptyState, loaded, notice, pageHead, panel, progress, tabBar } from "../parts.js";
+import { badge, columns, emptyState, notice, pageHead, panel, progress, tabBar, whenLoaded } from "../parts.js";
 import { supportLink } from "./server_facts.js";
 import { stateBadges } from "./server_state.js";
 import { sentence } from "./sentence.js";
@@ -45,12 +45,14 @@ const timeOf = ({ starts_at, ends_at, booked_from, booked_until }) =>
 /** @param {Booking} booking */
 function locationOf({ sites }) {
   /** @type {import("./booking_dialogs.js").Site[]} */ const all = hasSelfService() && readSites().value?.items || [];
-  return sites.map((/** @type {string} */ site) => all.find((one) => one.site === site)?.title ?? site).join(", ");
+  return sites.map((/** @type {string} */ site) => all.find((location) => location.site === site)?.title ?? site).join(
+    ", ",
+  );
 }
 
 function listPage() {
-  const state = asked("state") === "ended" ? "ended" : "";
-  const book = mayBook() && !refusal(BUYER) &&
+  const state = urlParam("state") === "ended" ? "ended" : "";
+  const book = mayBook() && isAllowed(SELF_SERVICE) &&
     h("button", { type: "button", class: "main", onclick: bookDialog }, "Book GPUs…");
   const none = state ? emptyState("gpu", "No past bookings", "") : emptyState(
     "gpu",
@@ -65,7 +67,7 @@ function listPage() {
       { name: "Current and upcoming", href: LIST, isCurrent: !state },
       { name: "Past", href: `${LIST}?state=ended`, isCurrent: Boolean(state) },
     ]),
-    loaded(read(query("/v1/bookings", { state, after: asked("after") })), ({ items, next }) => [
+    whenLoaded(read(withQuery("/v1/bookings", { state, after: urlParam("after") })), ({ items, next }) => [
       panel("", {}, items.length ? bookingsTable(items) : none),
       pageLinks(next),
     ]),
@@ -75,7 +77,7 @@ function listPage() {
 /** @param {Booking[]} bookings */
 const bookingsTable = (bookings) =>
   table(bookings.toSorted((a, b) => Date.parse(a.starts_at) - Date.parse(b.starts_at)), "booking_id", {
-    GPUs: (one) => h("a", { class: "link", href: `${LIST}/${one.booking_id}` }, h("b", null, gpusOf(one))),
+    GPUs: (booking) => h("a", { class: "link", href: `${LIST}/${booking.booking_id}` }, h("b", null, gpusOf(booking))),
     Status: stateOf,
     Location: locationOf,
     Time: timeOf,
@@ -88,12 +90,16 @@ function bookingPage(id) {
   if (!booking) {
     const unknown = reading.failure?.isRefusal &&
       panel("", {}, emptyState("search", "This booking does not exist", ""));
-    return [pageHead("Booking", { back }), unknown || loaded(reading, () => null)];
+    return [pageHead("Booking", { back }), unknown || whenLoaded(reading, () => null)];
   }
   const actions = [
-    isLive(booking) && offer("Extend…", BUYER, () => extendDialog(booking)),
+    isLive(booking) && buttonIfAllowed("Extend…", SELF_SERVICE, () => extendDialog(booking)),
     (isLive(booking) || booking.at_risk) &&
-    offer(booking.state === "booked" ? "Cancel booking…" : "End booking…", ENDER, () => endDialog(booking)),
+    buttonIfAllowed(
+      booking.state === "booked" ? "Cancel booking…" : "End booking…",
+      SELF_SERVICE_EVEN_IF_SUSPENDED,
+      () => endDialog(booking),
+    ),
   ];
   return [
     pageHead(gpusOf(booking), { back, beside: stateOf(booking), lead: `${timeOf(booking)} (${timeZone()})`, actions }),
@@ -103,13 +109,13 @@ function bookingPage(id) {
 }
 
 /** Its part on each machine. @param {Booking} booking @returns {Booking[]} */
-const partsOf = ({ allocations }) => allocations.filter((/** @type {Booking} */ one) => !one.replaced_by);
+const partsOf = ({ allocations }) => allocations.filter((/** @type {Booking} */ part) => !part.replaced_by);
 
 /** @param {Booking} booking */
 function notices(booking) {
-  const faulty = partsOf(booking).flatMap((one) => one.faulty_device_ids).length;
+  const faulty = partsOf(booking).flatMap((part) => part.faulty_device_ids).length;
   const trouble = faulty
-    ? `${are(faulty, "GPU")} faulty.`
+    ? `${countWithVerb(faulty, "GPU")} faulty.`
     : booking.at_risk && "Some of these GPUs may be unavailable.";
   return [
     booking.state === "waiting" && progress("Your GPUs are being prepared. You pay only once you have them."),
@@ -153,16 +159,16 @@ function details(booking) {
 /** @param {Booking} booking */
 function usePanel(booking) {
   const { booking_id, binding } = booking, parts = partsOf(booking);
-  const servers = readAll("/v1/instances", SLOWLY_MS).value?.filter((one) => one.booking_id === booking_id);
+  const servers = readAllPages("/v1/instances", SLOWLY_MS).value?.filter((server) => server.booking_id === booking_id);
   const cluster = parts.length > 1 && read(`/v1/bookings/${booking_id}/cluster`).value;
   const hasFailed = cluster?.state === "failed";
   // A server needs whole GPUs, which have PCI addresses where MIG parts have UUIDs.
   const takesServer = binding !== "kubernetes" &&
-    parts.flatMap((one) => one.device_ids).every((id) => id.includes(":"));
+    parts.flatMap((part) => part.device_ids).every((id) => id.includes(":"));
   const hasSpace = isLive(booking) && takesServer && servers && servers.length < parts.length;
   const create = h(
     "a",
-    { class: "button main", href: query(`${base}create`, { booking: booking_id }) },
+    { class: "button main", href: withQuery(`${base}create`, { booking: booking_id }) },
     "Create a server",
   );
   return panel(
@@ -177,7 +183,7 @@ function usePanel(booking) {
         h("a", { class: "link", href: `${base}servers/${instance_id}` }, title || name),
       Status: stateBadges,
     }),
-    hasSpace && !refusal(BUYER) && h("div", { class: "actions" }, create),
+    hasSpace && isAllowed(SELF_SERVICE) && h("div", { class: "actions" }, create),
   );
 }
 

@@ -103,5 +103,7 @@ function addressSetupDialog(server, { address, guest_command }, { why, file }) {
   });
 }
 
-/** Anybody may read the step, also with a token that changes nothing. @param {string} of @param {() => unknown} onclick */
-export const setupButton = (of, onclick) => h("button", { type: "button", "aria-description": of, onclick }, "Set up…");
+/** The dialog only shows instructions, so its button needs no right.
+ * @param {string} subject @param {() => unknown} onclick */
+export const setupButton = (subject, onclick) =>
+  h("button", { type: "button", "aria-description": subject, onclick }, "Set up…");

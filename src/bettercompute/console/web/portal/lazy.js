@@ -2,7 +2,7 @@
 /** Views that are downloaded when they are first shown, so that the first visit stays small. */
 import { h } from "../dom.js";
 import { draw } from "../frame.js";
-import { loaded, notice } from "../parts.js";
+import { notice, whenLoaded } from "../parts.js";
 
 /** `load` imports a view. Return a view that waits for it.
  * @template {any[]} Parts @param {() => Promise<(...parts: Parts) => any>} load @returns {(...parts: Parts) => any} */
@@ -15,11 +15,11 @@ export function lazy(load) {
       hasFailed = true;
       console.error(error);
     }).then(draw);
-    return hasFailed ? failure() : loaded({ value, failure: null }, (view) => view(...parts));
+    return hasFailed ? failure() : whenLoaded({ value, failure: null }, (view) => view(...parts));
   };
 }
 
-/** Only a reload helps: browsers remember a failed import, and after an upgrade the scripts have another address. */
+/** Only a reload helps: browsers remember a failed import, and after an upgrade the scripts have another URL. */
 const failure = () =>
   notice(
     "bad",

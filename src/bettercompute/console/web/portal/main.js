@@ -1,12 +1,12 @@
 // @ts-check
-/** The customers' portal: which page an address shows, and the frame around it. */
+/** The customers' portal: which page a URL shows, and the frame around it. */
 import { phrasing } from "../api.js";
-import { goOn, keepPlace, runApp, signedIn } from "../app.js";
+import { continueSignedIn, rememberScroll, runApp, signedIn } from "../app.js";
 import { dialogView } from "../dialog.js";
 import { h, render } from "../dom.js";
 import { base, frame } from "../frame.js";
 import { takeFreshness } from "../freshness.js";
-import { emptyState, pageHead, takeTitle } from "../parts.js";
+import { emptyState, lastTitle, pageHead } from "../parts.js";
 import { sidebar, sidebarItem } from "../sidebar.js";
 import { hasDedicated, hasGpus, hasVolumes } from "./account.js";
 import { brand, brandMark } from "./brand.js";
@@ -26,10 +26,10 @@ const gpusPage = lazy(async () => (await import("./gpus_page.js")).gpusPage);
 const networksPage = lazy(async () => (await import("./networks_page.js")).networksPage);
 const volumesPage = lazy(async () => (await import("./volumes_page.js")).volumesPage);
 
-/** `page` gets the further parts of the address. `below`: it is not in the sidebar, but belongs to this view.
+/** `page` gets the further parts of the URL. `below`: it is not in the sidebar, but belongs to this view.
  * @typedef {{page: (...parts: string[]) => any, name?: string, icon?: import("../icons.js").IconName, isOffered?: () => boolean, below?: string}} View */
 
-/** By the first part of the address below /portal/. @type {Map<string, View>} */
+/** By the first part of the URL below /portal/. @type {Map<string, View>} */
 const VIEWS = new Map(Object.entries({
   "": { name: "Servers", icon: "server", page: serversPage },
   create: { page: createPage, below: "" },
@@ -53,16 +53,16 @@ function paint() {
   const { me } = frame;
   if (!me) {
     document.title = `Sign in · ${brand.name}`;
-    return render(document.body, h("main", { class: "outside" }, signInPage(goOn)));
+    return render(document.body, h("main", { class: "outside" }, signInPage(continueSignedIn)));
   }
   const [here = "", ...parts] = location.pathname.slice(base.length).split("/");
   const view = VIEWS.get(here) ?? UNKNOWN, content = view.page(...parts), side = sidebarFor(view.below ?? here);
-  const over = signedIn.hasEnded
-    ? h("div", { class: "over", role: "dialog", "aria-label": "Sign in" }, signInPage(goOn))
+  const overlay = signedIn.hasEnded
+    ? h("div", { class: "over", role: "dialog", "aria-label": "Sign in" }, signInPage(continueSignedIn))
     : dialogView();
-  // After everything that reads.
+  // This comes last, because it sums up what the lines above have read.
   const { isLate } = takeFreshness();
-  document.title = `${takeTitle()} · ${brand.name}`;
+  document.title = `${lastTitle()} · ${brand.name}`;
   // A page's tabs share one element, so that the focus stays on the tab that was chosen.
   const key = here === "account" ? here : `${here}/${parts[0]}`;
   render(
@@ -83,10 +83,10 @@ function paint() {
     ),
     h(
       "main",
-      { key, class: isLate && "old", tabindex: -1, inert: signedIn.hasEnded, onscroll: keepPlace },
+      { key, class: isLate && "old", tabindex: -1, inert: signedIn.hasEnded, onscroll: rememberScroll },
       h("div", { class: "page" }, content),
     ),
-    over,
+    overlay,
   );
 }
 

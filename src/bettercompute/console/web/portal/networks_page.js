@@ -1,8 +1,8 @@
 // @ts-check
 /** A customer's private networks, floating IPs, routers and reserved IP addresses. */
 import { h } from "../dom.js";
-import { base, customer } from "../frame.js";
-import { quiet, readAll, table } from "../lists.js";
+import { base, signedInCustomer } from "../frame.js";
+import { quiet, readAllPages, table } from "../lists.js";
 import {
   deleteReservedButton,
   readReserved,
@@ -12,11 +12,20 @@ import {
   routersTable,
 } from "../routers.js";
 import { counted } from "../words.js";
-import { lacks, notIncluded } from "./account.js";
+import { hasZeroQuota, notIncludedHint } from "./account.js";
 import { floatingTable, orderFloatingDialog } from "./floating_ips.js";
-import { button, BUYER, DELETER, isChangeable, readServers, rowButtons, serverCell, titleOf } from "./networking.js";
-import { deleteWhenUnused, obstaclesIn, serverObstacle } from "./obstacles.js";
-import { emptyState, inlineCopy, loaded, pageHead, panel, tabBar } from "../parts.js";
+import {
+  actionButton,
+  isChangeable,
+  readServers,
+  RIGHT_TO_DELETE,
+  rowButtons,
+  SELF_SERVICE,
+  serverCell,
+  titleOf,
+} from "./networking.js";
+import { deleteWhenUnused, findWhenLoaded, serverObstacle } from "./obstacles.js";
+import { emptyState, inlineCopy, pageHead, panel, tabBar, whenLoaded } from "../parts.js";
 import {
   createNetworkDialog,
   deleteNetworkDialog,
@@ -36,17 +45,18 @@ const PRIVATE = {
   name: "Private networks",
   href: `${base}networks`,
   path: "/v1/private-networks",
-  order: () => button("Create a private network…", BUYER, () => createNetworkDialog(), { kind: "main" }),
+  orderButton: () =>
+    actionButton("Create a private network…", SELF_SERVICE, () => createNetworkDialog(), { kind: "main" }),
   quota: "networks",
   things: "private networks",
   none: "No private networks yet",
   purpose: "A private network connects your servers, isolated from the internet and from other customers.",
   /** @param {Values[]} networks @param {Values[]} servers */
   view: (networks, servers) =>
-    loaded(
-      readRouters(customer()),
+    whenLoaded(
+      readRouters(signedInCustomer()),
       (routers) =>
-        loaded(readReserved(customer()), (reserved) =>
+        whenLoaded(readReserved(signedInCustomer()), (reserved) =>
           networks.map((network) => networkPanel(network, { servers, routers, reserved }))),
     ),
 };
@@ -54,15 +64,15 @@ const FLOATING = {
   name: "Floating IPs",
   href: `${base}networks/floating-ips`,
   path: "/v1/addresses",
-  order: () => button("Order a floating IP…", BUYER, orderFloatingDialog, { kind: "main" }),
+  orderButton: () => actionButton("Order a floating IP…", SELF_SERVICE, orderFloatingDialog, { kind: "main" }),
   quota: "floating",
   things: "floating IPs",
   none: "No floating IPs yet",
   purpose: "A floating IP is a public IP address that you can move from one server to another, without a restart.",
   /** @param {Values[]} addresses @param {Values[]} servers */
   view: (addresses, servers) =>
-    loaded(
-      readAll("/v1/reverse-dns", NAMES_EVERY_MS),
+    whenLoaded(
+      readAllPages("/v1/reverse-dns", NAMES_EVERY_MS),
       (records) => panel("", {}, floatingTable(addresses, { servers, records })),
     ),
 };
@@ -70,9 +80,9 @@ const FLOATING = {
 const ROUTERS = { name: "Routers", href: `${base}networks/routers` };
 const RESERVED = { name: "Reserved IPs", href: `${base}networks/reserved-ips` };
 
-/** @param {string} [part] of the address */
+/** @param {string} [part] of the URL */
 export function networksPage(part) {
-  const routers = readRouters(customer()), reserved = readReserved(customer());
+  const routers = readRouters(signedInCustomer()), reserved = readReserved(signedInCustomer());
   /** Only the API creates routers and reserved IPs, so their tabs are for those who have some.
    * @param {{name: string}} current @param {any} [actions] */
   function head(current, actions) {
@@ -83,17 +93,17 @@ export function networksPage(part) {
       tabBar([PRIVATE, FLOATING, ...rare].map(({ name, href }) => ({ name, href, isCurrent: name === current.name }))),
     ];
   }
-  if (part === "routers") return [head(ROUTERS), loaded(routers, routersPanel)];
-  if (part === "reserved-ips") return [head(RESERVED), loaded(reserved, reservedPanel)];
+  if (part === "routers") return [head(ROUTERS), whenLoaded(routers, routersPanel)];
+  if (part === "reserved-ips") return [head(RESERVED), whenLoaded(reserved, reservedPanel)];
   const tab = part === "floating-ips" ? FLOATING : PRIVATE;
-  const all = readAll(tab.path), servers = readServers();
+  const all = readAllPages(tab.path), servers = readServers();
   // The extra IP addresses of an order are listed on their server's page.
   const reading = { ...all, value: all.value?.filter(({ ordered }) => !ordered) };
-  const order = !lacks(tab.quota) && tab.order(), hint = notIncluded(tab.quota, tab.things);
-  const empty = () => panel("", {}, emptyState("network", tab.none, tab.purpose, hint || order));
+  const orderButton = !hasZeroQuota(tab.quota) && tab.orderButton(), hint = notIncludedHint(tab.quota, tab.things);
+  const empty = () => panel("", {}, emptyState("network", tab.none, tab.purpose, hint || orderButton));
   return [
-    head(tab, Boolean(reading.value?.length) && order),
-    loaded(reading, (items) => items.length ? loaded(servers, (all) => tab.view(items, all)) : empty()),
+    head(tab, Boolean(reading.value?.length) && orderButton),
+    whenLoaded(reading, (items) => items.length ? whenLoaded(servers, (all) => tab.view(items, all)) : empty()),
     Boolean(reading.value?.length) && hint,
   ];
 }
@@ -102,7 +112,11 @@ export function networksPage(part) {
 function routersPanel(routers) {
   const lead = "A router gives internet access to the servers of a private network that have no public IP address.";
   if (!routers.length) return panel("", {}, emptyState("network", "No routers", lead));
-  return panel("Routers", { lead }, loaded(readAll(PRIVATE.path), (networks) => routersTable(routers, networks)));
+  return panel(
+    "Routers",
+    { lead },
+    whenLoaded(readAllPages(PRIVATE.path), (networks) => routersTable(routers, networks)),
+  );
 }
 
 /** @param {Values[]} reserved */
@@ -111,15 +125,16 @@ function reservedPanel(reserved) {
   if (!reserved.length) return panel("", {}, emptyState("network", "No reserved IPs", lead));
   /** @param {Values[]} networks @param {Values[]} servers */
   function list(networks, servers) {
-    /** @param {Values} one */
-    const serverOf = (one) => servers.find(({ instance_id }) => instance_id === one.instance_id);
+    /** @param {Values} reservation */
+    const serverOf = (reservation) => servers.find(({ instance_id }) => instance_id === reservation.instance_id);
     return reservedTable(reserved, networks, {
-      holder(one) {
-        const server = serverOf(one);
+      holder(reservation) {
+        const server = serverOf(reservation);
         return server ? serverCell(server) : "A server that is being deleted";
       },
-      release(one) {
-        const server = serverOf(one), network = networks.find(({ network_id }) => network_id === one.network_id);
+      release(reservation) {
+        const server = serverOf(reservation),
+          network = networks.find(({ network_id }) => network_id === reservation.network_id);
         return server && network && disconnectButton(server, network);
       },
     });
@@ -127,25 +142,34 @@ function reservedPanel(reserved) {
   return panel(
     "Reserved IPs",
     { lead },
-    loaded(readAll(PRIVATE.path), (networks) => loaded(readServers(), (servers) => list(networks, servers))),
+    whenLoaded(
+      readAllPages(PRIVATE.path),
+      (networks) => whenLoaded(readServers(), (servers) => list(networks, servers)),
+    ),
   );
 }
 
 /** @param {Values} network @param {{servers: Values[], routers: Values[], reserved: Values[]}} all of the customer's */
 function networkPanel(network, { servers, ...all }) {
-  const members = servers.filter((one) => nicIn(one, network)), of = titleOf(network);
-  const others = servers.filter((one) => !nicIn(one, network) && isChangeable(one));
+  const members = servers.filter((server) => nicIn(server, network)), subject = titleOf(network);
+  const others = servers.filter((server) => !nicIn(server, network) && isChangeable(server));
   const [routers, reserved] = [all.routers, all.reserved]
     .map((list) => list.filter(({ network_id }) => network_id === network.network_id));
   const isEmpty = !network.addresses_used && !routers.length && !reserved.length;
   const remove = () =>
-    deleteWhenUnused(of, () => membersAsObstacles(network), () => deleteNetworkDialog(network, { routers, reserved }));
+    deleteWhenUnused(
+      subject,
+      () => membersAsObstacles(network),
+      () => deleteNetworkDialog(network, { routers, reserved }),
+    );
   const actions = [
     network.range
-      ? others.length > 0 && button("Connect a server…", BUYER, () => joinDialog(others, [network]), { of })
-      : button("Set IP range…", BUYER, () => setRangeDialog(network), { of }),
-    Boolean(network.range) && isEmpty && button("Remove IP range…", BUYER, () => removeRangeDialog(network), { of }),
-    button("Delete network…", DELETER, remove, { of, kind: "danger" }),
+      ? others.length > 0 &&
+        actionButton("Connect a server…", SELF_SERVICE, () => joinDialog(others, [network]), { subject })
+      : actionButton("Set IP range…", SELF_SERVICE, () => setRangeDialog(network), { subject }),
+    Boolean(network.range) && isEmpty &&
+    actionButton("Remove IP range…", SELF_SERVICE, () => removeRangeDialog(network), { subject }),
+    actionButton("Delete network…", RIGHT_TO_DELETE, remove, { subject, kind: "danger" }),
   ];
   const content = members.length
     ? table(members, "instance_id", {
@@ -157,17 +181,23 @@ function networkPanel(network, { servers, ...all }) {
     : quiet("No server is connected yet.");
   const lead = network.range ? `${network.range} · ${counted(members.length, "server")}` : "No IP range yet";
   // Titles need not be unique.
-  return h("div", { key: network.network_id }, panel(of, { lead, actions }, content, belongings(routers, reserved)));
+  return h(
+    "div",
+    { key: network.network_id },
+    panel(subject, { lead, actions }, content, routersAndReserved(routers, reserved)),
+  );
 }
 
 /** What a network has besides servers. @param {Values[]} routers @param {Values[]} reserved */
-function belongings(routers, reserved) {
+function routersAndReserved(routers, reserved) {
   /** @param {string} key @param {any} text @param {any} buttons */
   const row = (key, text, buttons) => h("li", { key }, h("span", null, text), rowButtons(buttons));
   const rows = [
-    ...routers.map((one) => row(one.router_id, ["Router ", h("b", null, titleOf(one))], routerButtons(one))),
-    ...reserved.filter(({ instance_id }) => !instance_id).map((one) =>
-      row(one.reservation_id, ["Reserved IP ", h("b", null, one.address), " ", one.title], deleteReservedButton(one))
+    ...routers.map((router) =>
+      row(router.router_id, ["Router ", h("b", null, titleOf(router))], routerButtons(router))
+    ),
+    ...reserved.filter(({ instance_id }) => !instance_id).map((ip) =>
+      row(ip.reservation_id, ["Reserved IP ", h("b", null, ip.address), " ", ip.title], deleteReservedButton(ip))
     ),
   ];
   return rows.length > 0 && h("ul", { class: "obstacles" }, rows);
@@ -175,10 +205,10 @@ function belongings(routers, reserved) {
 
 /** A server that is being deleted is a member until it is gone. @param {Values} network */
 const membersAsObstacles = (network) =>
-  obstaclesIn(
-    [readAll("/v1/instances")],
+  findWhenLoaded(
+    [readAllPages("/v1/instances")],
     (/** @type {Values[]} */ servers) =>
-      servers.filter((one) => nicIn(one, network)).map((one) =>
-        serverObstacle(one, "is connected to it", disconnectButton(one, network))
+      servers.filter((server) => nicIn(server, network)).map((server) =>
+        serverObstacle(server, "is connected to it", disconnectButton(server, network))
       ),
   );

@@ -2,16 +2,17 @@
 /** What keeps something from being deleted, each with the button that clears it away. */
 import { closeButton, closeDialog, openDialog } from "../dialog.js";
 import { h } from "../dom.js";
-import { loaded } from "../parts.js";
+import { whenLoaded } from "../parts.js";
 import { serverLink } from "./networking.js";
 
 /** @typedef {{text: any, button?: any}} Obstacle */
 /** The obstacles as a reading, since they come from lists that may not be read yet.
  * @typedef {{value: Obstacle[] | undefined, failure: Error | null}} Obstacles */
 
-/** @param {{value: any, failure: Error | null}[]} readings @param {(...values: any[]) => Obstacle[]} find
+/** Call `find` with the values of all readings. Until they have come, return the first reading that is missing.
+ * @param {{value: any, failure: Error | null}[]} readings @param {(...values: any[]) => Obstacle[]} find
  * @returns {Obstacles} */
-export const obstaclesIn = (readings, find) =>
+export const findWhenLoaded = (readings, find) =>
   readings.find(({ value }) => value === undefined) ??
     { value: find(...readings.map(({ value }) => value)), failure: null };
 
@@ -38,7 +39,10 @@ export function deleteWhenUnused(name, obstacles, openDeletion) {
   openDialog(`Delete ${name}`, () => {
     const reading = obstacles();
     const next = h("button", { type: "button", class: "main", onclick: openDeletion }, "Continue…");
-    return [loaded(reading, view), h("div", { class: "buttons" }, closeButton(), reading.value?.length === 0 && next)];
+    return [
+      whenLoaded(reading, view),
+      h("div", { class: "buttons" }, closeButton(), reading.value?.length === 0 && next),
+    ];
   });
 }
 

@@ -1,10 +1,10 @@
 // @ts-check
 /** What the form of an order means: its defaults, what is wrong with it, and the request that it stands for. */
-import { asked } from "../frame.js";
+import { urlParam } from "../frame.js";
 import { base64 } from "../inputs.js";
 import { platformBody } from "../system_request.js";
 import { GIB } from "../words.js";
-import { isSoldOut, planRefusal, quotaLeft } from "./order_offer.js";
+import { isSoldOut, quotaLeft, whyNotOrderable } from "./order_offer.js";
 import { familiesOf, kindOf } from "./systems.js";
 
 /** @typedef {Record<string, any>} Values */
@@ -14,33 +14,34 @@ import { familiesOf, kindOf } from "./systems.js";
 
 const KEYS_MAX = 16, NAME_CHARS_MAX = 63;
 
-/** The fields of a new form: what the address asks for, or else what the newest server has. @param {Offer} offer */
+/** The fields of a new form: what the URL asks for, or else what the newest server has. @param {Offer} offer */
 export function firstValues(offer) {
   const { images, locations, servers } = offer;
-  const last = servers.toSorted((a, b) => Date.parse(a.created_at) - Date.parse(b.created_at)).at(-1);
+  const newest = servers.toSorted((a, b) => Date.parse(a.created_at) - Date.parse(b.created_at)).at(-1);
   const systems = familiesOf(images.filter((image) => kindOf(image) === "system"))
     .flatMap(({ versions }) => versions.map(({ image }) => image));
   // No licence is chosen for the customer while there is a system without one.
-  const free = systems.filter(({ licences }) => !licences.length);
-  const wanted = asked("backup") || asked("image");
+  const withoutLicence = systems.filter(({ licences }) => !licences.length);
+  const wanted = urlParam("backup") || urlParam("image");
   const image = wanted
     ? images.find(({ name }) => name === wanted)
-    : free.find(({ name }) => name === last?.system_image) ?? free[0] ?? systems[0];
-  const open = locations.filter((one) => !isSoldOut(one));
-  const selling = open.filter(({ plans }) => plans.includes(asked("plan"))), near = selling.length ? selling : open;
-  /** Those of `items` that the newest server has. @param {Values[]} items @param {string[]} [names] */
-  const again = (items, names = []) => names.filter((name) => items.some((one) => one.name === name));
-  const keys = again(offer.keys, last?.ssh_key_names);
+    : withoutLicence.find(({ name }) => name === newest?.system_image) ?? withoutLicence[0] ?? systems[0];
+  const available = locations.filter((location) => !isSoldOut(location));
+  const selling = available.filter(({ plans }) => plans.includes(urlParam("plan")));
+  const candidates = selling.length ? selling : available;
+  /** Those of `names` that are still among `items`. @param {Values[]} items @param {string[]} [names] */
+  const stillExisting = (items, names = []) => names.filter((name) => items.some((item) => item.name === name));
+  const keys = stillExisting(offer.keys, newest?.ssh_key_names);
   /** @type {Values} */
   const values = {
-    booking_id: asked("booking"),
-    site: (near.find(({ site }) => site === last?.site) ?? near[0] ?? locations[0])?.site ?? "",
+    booking_id: urlParam("booking"),
+    site: (candidates.find(({ site }) => site === newest?.site) ?? candidates[0] ?? locations[0])?.site ?? "",
     kind: image ? kindOf(image) : images.map(kindOf).find((kind) => !systems.length || kind === "system"),
     image: image?.name ?? wanted,
-    plan: asked("plan") || (offer.plans.find(({ name, gpus }) => name === last?.plan && !gpus)?.name ?? ""),
+    plan: urlParam("plan") || (offer.plans.find(({ name, gpus }) => name === newest?.plan && !gpus)?.name ?? ""),
     keys: keys.length ? keys : offer.keys.slice(-KEYS_MAX).map(({ name }) => name),
     password: "",
-    firewalls: again(offer.firewalls, last?.firewalls.map((/** @type {Values} */ one) => one.name)),
+    firewalls: stillExisting(offer.firewalls, newest?.firewalls.map((/** @type {Values} */ firewall) => firewall.name)),
     forwards: quotaLeft(offer, "ports") > 0,
     networks: [],
     spread_group: "",
@@ -56,7 +57,7 @@ export function firstValues(offer) {
 /** Choose the smallest plan that can be ordered, unless the chosen one can. A plan with GPUs costs far more, so the
  * customer must choose that itself. @param {Offer} offer @param {Values} values */
 export function fitPlan(offer, values) {
-  const order = orderOf(offer, values), fitting = order.plans.filter((plan) => !planRefusal(offer, plan, order));
+  const order = orderOf(offer, values), fitting = order.plans.filter((plan) => !whyNotOrderable(offer, plan, order));
   if (fitting.some(({ name }) => name === values.plan)) return;
   values.plan = fitting.find(({ gpus }) => !gpus)?.name ?? values.plan;
 }
@@ -159,10 +160,11 @@ export function requestOf(order) {
   };
 }
 
-/** What the customer must change or add, in the order of the page. @param {Order} order @returns {Map<Section, string>} */
+/** What the customer must change or add, in the order of the page.
+ * @param {Order} order @returns {Map<Section, string>} */
 export function problemsOf(order) {
   const { offer, values, plan, image, login } = order;
-  const refusal = plan && planRefusal(offer, plan, order), keys = labelsOf(values).map(([key]) => key);
+  const whyNoPlan = plan && whyNotOrderable(offer, plan, order), keys = labelsOf(values).map(([key]) => key);
   const characters = [...values.password].length;
   /** @type {[Section, any, string][]} */
   const checks = [
@@ -170,7 +172,7 @@ export function problemsOf(order) {
     ["system", !image && values.image, "That image or backup is no longer available. Choose another."],
     ["system", !image, "Choose what the server starts from."],
     ["plan", !plan, "Choose a plan."],
-    ["plan", refusal, `${refusal}. Choose another plan.`],
+    ["plan", whyNoPlan, `${whyNoPlan}. Choose another plan.`],
     ["login", login === "keys" && !values.keys.length, "Choose an SSH key or set a password, or you cannot log in."],
     ["login", login === "keys" && values.keys.length > KEYS_MAX, `Choose at most ${KEYS_MAX} SSH keys.`],
     ["login", login === "password" && characters < 8, "Enter a password of at least 8 characters."],

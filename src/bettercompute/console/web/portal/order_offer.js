@@ -1,13 +1,14 @@
 // @ts-check
 /** What the account can order now, and why it cannot order the rest. */
 import { read } from "../api.js";
-import { readAll } from "../lists.js";
+import { readAllPages } from "../lists.js";
 import { number, size } from "../words.js";
 import { readKeys } from "./ssh_keys.js";
 
 /** @typedef {Record<string, any>} Values */
 /** @typedef {{value: any, failure: Error | null}} Answer */
-/** @typedef {Record<"plans" | "locations" | "images" | "keys" | "firewalls" | "networks" | "groups" | "servers", Values[]> & Record<"account" | "prices", Values>} Offer */
+/** All that the order form chooses from, with the account's quotas and the prices.
+ * @typedef {Record<"plans" | "locations" | "images" | "keys" | "firewalls" | "networks" | "groups" | "servers", Values[]> & Record<"account" | "prices", Values>} Offer */
 
 const EVERY_MS = 30_000;
 // These lists can be long, and the servers only give defaults.
@@ -18,21 +19,21 @@ export function readOffer() {
   const keys = readKeys();
   /** @type {Record<keyof Offer, Answer>} */
   const parts = {
-    plans: readAll("/v1/plans", EVERY_MS),
-    locations: readAll("/v1/locations", EVERY_MS),
-    images: readAll("/v1/images?kind=all", RARELY_MS),
+    plans: readAllPages("/v1/plans", EVERY_MS),
+    locations: readAllPages("/v1/locations", EVERY_MS),
+    images: readAllPages("/v1/images?kind=all", RARELY_MS),
     keys: { value: keys.value?.items, failure: keys.failure },
-    firewalls: readAll("/v1/firewalls", EVERY_MS),
-    networks: readAll("/v1/private-networks", EVERY_MS),
-    groups: readAll("/v1/spread-groups", EVERY_MS),
-    servers: readAll("/v1/instances", RARELY_MS),
+    firewalls: readAllPages("/v1/firewalls", EVERY_MS),
+    networks: readAllPages("/v1/private-networks", EVERY_MS),
+    groups: readAllPages("/v1/spread-groups", EVERY_MS),
+    servers: readAllPages("/v1/instances", RARELY_MS),
     account: read("/v1/account", EVERY_MS),
     prices: read("/v1/prices", EVERY_MS),
   };
   const missing = Object.values(parts).filter(({ value }) => value === undefined);
   if (missing.length) return missing.find(({ failure }) => failure) ?? missing[0];
   const offer =
-    /** @type {Offer} */ (Object.fromEntries(Object.entries(parts).map(([name, one]) => [name, one.value])));
+    /** @type {Offer} */ (Object.fromEntries(Object.entries(parts).map(([name, part]) => [name, part.value])));
   offer.plans.sort((a, b) => a.gpus - b.gpus || a.memory_bytes - b.memory_bytes || a.vcpus - b.vcpus);
   offer.images = offer.images.filter(({ format }) => format !== "ramdisk");
   offer.networks = offer.networks.filter(({ range }) => range);
@@ -48,7 +49,7 @@ export const isSoldOut = ({ plans, sold_out }) => sold_out.length === plans.leng
 
 /** Why a plan cannot be ordered, or "". @param {Offer} offer @param {Values} plan
  * @param {{location?: Values, image?: Values}} chosen */
-export function planRefusal(offer, plan, { location, image }) {
+export function whyNotOrderable(offer, plan, { location, image }) {
   if (location && !location.plans.includes(plan.name)) return `Not offered in ${location.title}`;
   if (location?.sold_out.includes(plan.name)) return `Sold out in ${location.title}`;
   if (image && image.disk_bytes > plan.disk_bytes) {

@@ -4,13 +4,13 @@
  * The tab remembers an order until it has an answer, also over a reload. That record has no password or user data, so
  * the request cannot be repeated from it. The server is looked up by its name instead, and the next order takes the same
  * idempotency key: the API then carries out only one of the two, even if the first is still on its way. */
-import { ask, Failure, read } from "../api.js";
-import { customer } from "../frame.js";
+import { callApi, Failure, read } from "../api.js";
+import { signedInCustomer } from "../frame.js";
 
 /** @typedef {Record<string, any>} Values */
 /** @typedef {{key: string, names: string[], title: string}} Unanswered */
 
-const storageKey = () => `portal.order.${customer()}`;
+const storageKey = () => `portal.order.${signedInCustomer()}`;
 
 /** @returns {Unanswered | null} */
 export const unanswered = () => JSON.parse(sessionStorage.getItem(storageKey()) ?? "null");
@@ -30,24 +30,24 @@ export const readOrdered = () => unanswered()?.names.map((name) => serverIn(read
  * @param {Values} body @param {() => Promise<unknown>} check @returns {Promise<Values>} */
 export async function orderOnce(body, check) {
   const earlier = unanswered(), names = [...new Set([...earlier?.names ?? [], body.name])];
-  const made = earlier && await claim(earlier);
+  const made = earlier && await takeEarlierServer(earlier);
   if (made) return made;
   // Only a name that was free is remembered, so a server that has it later is the order's.
-  if (!earlier?.names.includes(body.name) && serverIn(await ask(pathOf(body.name)))) {
+  if (!earlier?.names.includes(body.name) && serverIn(await callApi(pathOf(body.name)))) {
     throw new Failure(`You already have a server named ${body.name}. Choose another name.`, 409, "name-taken");
   }
   await check();
   const key = earlier?.key ?? crypto.getRandomValues(new Uint32Array(4)).join("-");
   sessionStorage.setItem(storageKey(), JSON.stringify({ key, names, title: body.title || body.name }));
   try {
-    const server = await ask("/v1/instances", { method: "POST", body, key });
+    const server = await callApi("/v1/instances", { method: "POST", body, key });
     forgetUnanswered();
     return server;
   } catch (error) {
     const failure = /** @type {Failure} */ (error);
     if (earlier && failure.message.includes(`${key} was used`)) {
       // The earlier order has overtaken this one, or its server has been deleted since.
-      const made = await claim(earlier);
+      const made = await takeEarlierServer(earlier);
       forgetUnanswered();
       return made ?? orderOnce(body, check);
     }
@@ -58,8 +58,8 @@ export async function orderOnce(body, check) {
 }
 
 /** Return the server of an unanswered order if it exists, and then forget the order. @param {Unanswered} order */
-async function claim({ names }) {
-  const server = (await Promise.all(names.map((name) => ask(pathOf(name))))).map(serverIn).find(Boolean);
+async function takeEarlierServer({ names }) {
+  const server = (await Promise.all(names.map((name) => callApi(pathOf(name))))).map(serverIn).find(Boolean);
   if (server) forgetUnanswered();
   return server;
 }

@@ -4,15 +4,15 @@ import { checkbox, field, fold } from "../dialog.js";
 import { h } from "../dom.js";
 import { newFirewallDialog } from "../firewall_dialogs.js";
 import { covers, openPorts } from "../firewall_rules.js";
-import { base, customer, draw, offer as offerButton } from "../frame.js";
+import { base, buttonIfAllowed, draw, signedInCustomer } from "../frame.js";
 import { icon } from "../icons.js";
 import { platformFields } from "../instance_system.js";
 import { quiet } from "../lists.js";
 import { hourlyPrice, money, trafficOf, unitPrice } from "../money.js";
 import { counted, listed, size } from "../words.js";
-import { BUYER } from "./networking.js";
+import { SELF_SERVICE } from "./networking.js";
 import { fitPlan } from "./order_draft.js";
-import { isSoldOut, planRefusal, quotaLeft } from "./order_offer.js";
+import { isSoldOut, quotaLeft, whyNotOrderable } from "./order_offer.js";
 import { notice, tiles } from "../parts.js";
 import { passwordFields } from "./password_fields.js";
 import { createNetworkDialog } from "./private_networks.js";
@@ -44,10 +44,10 @@ export const SECTIONS = {
 
 /** @param {Order} order */
 function locationSection({ offer, values }) {
-  const options = offer.locations.map((one) => ({
-    value: one.site,
-    name: h("span", { class: "with-icon" }, icon("location"), one.title),
-    refusal: isSoldOut(one) ? "Sold out" : "",
+  const options = offer.locations.map((location) => ({
+    value: location.site,
+    name: h("span", { class: "with-icon" }, icon("location"), location.title),
+    whyDisabled: isSoldOut(location) ? "Sold out" : "",
   }));
   return !values.booking_id && {
     title: "Location",
@@ -62,8 +62,8 @@ function locationSection({ offer, values }) {
 function systemSection(order) {
   const { offer, values, image } = order;
   if (image) values.kind = kindOf(image);
-  const images = offer.images.filter((one) => kindOf(one) === values.kind);
-  const kinds = Object.entries(KINDS).filter(([kind]) => offer.images.some((one) => kindOf(one) === kind));
+  const images = offer.images.filter((other) => kindOf(other) === values.kind);
+  const kinds = Object.entries(KINDS).filter(([kind]) => offer.images.some((other) => kindOf(other) === kind));
   /** @param {string} name */
   function choose(name) {
     Object.assign(values, { image: name, second_iso: undefined });
@@ -73,15 +73,14 @@ function systemSection(order) {
   /** A backup has somebody's data, and the others may have a licence, so only a plain system is preselected.
    * @param {string} kind */
   function chooseKind(kind) {
-    const [first] = familiesOf(offer.images.filter((one) => kindOf(one) === "system" && !one.licences.length));
+    const [first] = familiesOf(offer.images.filter((other) => kindOf(other) === "system" && !other.licences.length));
     choose(kind === "system" && first ? first.versions[0].image.name : "");
   }
   const options = kinds.map(([value, name]) => ({ value, name }));
   return {
     title: "Operating system",
     content: [
-      kinds.length > 1 &&
-      h("div", { class: "segments" }, tiles("Start from", values, "kind", options, chooseKind)),
+      kinds.length > 1 && h("div", { class: "segments" }, tiles("Start from", values, "kind", options, chooseKind)),
       !kinds.length && quiet("No operating system is offered at the moment. Try again later."),
       h(
         "div",
@@ -90,7 +89,8 @@ function systemSection(order) {
           ? backupChoice(images, image, choose)
           : values.kind === "system"
           ? familyTiles(order, images, choose)
-          : images.length > 0 && tiles("System", values, "image", images.map((one) => imageTile(offer, one)), choose),
+          : images.length > 0 &&
+            tiles("System", values, "image", images.map((other) => imageTile(offer, other)), choose),
         order.isIso && installerFields(order),
       ),
       h(
@@ -152,9 +152,9 @@ function familyTiles({ offer, values }, images, choose) {
 
 /** @param {Values[]} backups @param {Values | undefined} chosen @param {(name: string) => void} choose */
 function backupChoice(backups, chosen, choose) {
-  const options = backups.toSorted((a, b) => Date.parse(b.created_at) - Date.parse(a.created_at)).map((one) => {
-    const disabled = one.backup?.state === "damaged";
-    return { value: one.name, text: titleOf(one) + (disabled ? " (damaged)" : ""), disabled };
+  const options = backups.toSorted((a, b) => Date.parse(b.created_at) - Date.parse(a.created_at)).map((backup) => {
+    const disabled = backup.backup?.state === "damaged";
+    return { value: backup.name, text: titleOf(backup) + (disabled ? " (damaged)" : ""), disabled };
   });
   const volumes = chosen?.volumes.length ? `, with its ${counted(chosen.volumes.length, "volume")}` : "";
   return [
@@ -168,7 +168,7 @@ function backupChoice(backups, chosen, choose) {
 /** @param {Order} order */
 function installerFields({ offer, values, isWindows, secondIso }) {
   const others = offer.images.filter(({ name, format }) => format === "iso" && name !== values.image);
-  const options = [{ value: "", text: "Empty" }, ...others.map((one) => ({ value: one.name, text: titleOf(one) }))];
+  const options = [{ value: "", text: "Empty" }, ...others.map((iso) => ({ value: iso.name, text: titleOf(iso) }))];
   /** @param {string} name */
   function insert(name) {
     values.second_iso = name;
@@ -188,8 +188,11 @@ function installerFields({ offer, values, isWindows, secondIso }) {
 /** @param {Order} order */
 function planSection(order) {
   const { offer, values, plan } = order;
-  const options = order.plans.map((one) => ({ ...planTile(offer, one), refusal: planRefusal(offer, one, order) }));
-  const isTight = order.isWindows && order.isIso && plan;
+  const options = order.plans.map((offered) => ({
+    ...planTile(offer, offered),
+    whyDisabled: whyNotOrderable(offer, offered, order),
+  }));
+  const installsWindows = order.isWindows && order.isIso && plan;
   return {
     title: "Plan",
     lead: values.booking_id
@@ -198,12 +201,12 @@ function planSection(order) {
     content: [
       h("div", { class: "plans" }, tiles("Plan", values, "plan", options)),
       !values.booking_id && plansElsewhere(order),
-      options.some(({ refusal }) => refusal.includes("quota")) &&
+      options.some(({ whyDisabled }) => whyDisabled.includes("quota")) &&
       quiet(
         h("a", { href: `${base}account/quotas` }, "Your quotas"),
         " limit what you can order. Support can raise them.",
       ),
-      isTight && notice(
+      installsWindows && notice(
         plan.disk_bytes < WINDOWS_DISK_BYTES ? "warn" : "plain",
         "Windows Server needs a disk of 32 GiB. Windows 11 needs 2 vCPUs, 4 GiB of memory and a disk of 64 GiB.",
       ),
@@ -214,9 +217,9 @@ function planSection(order) {
 /** The plans that the chosen location lacks. @param {Order} order */
 function plansElsewhere({ offer, plans }) {
   const sentences = offer.locations.flatMap(({ title, plans: sold }) => {
-    const names = offer.plans.filter((one) => !plans.includes(one) && sold.includes(one.name)).map(({ name, title }) =>
-      title || name
-    );
+    const names = offer.plans.filter((other) => !plans.includes(other) && sold.includes(other.name)).map((
+      { name, title },
+    ) => title || name);
     return names.length ? `${title} also offers ${listed(names)}.` : [];
   });
   return sentences.length > 0 && quiet(sentences.join(" "));
@@ -259,7 +262,7 @@ function tickList(label, chosen, items, detail) {
   const names = [...new Set([...items.map(({ name }) => name), ...chosen])];
   /** @param {string} name */
   function row(name) {
-    const item = items.find((one) => one.name === name), checked = chosen.includes(name);
+    const item = items.find((other) => other.name === name), checked = chosen.includes(name);
     function onchange() {
       if (chosen.includes(name)) chosen.splice(chosen.indexOf(name), 1);
       else chosen.push(name);
@@ -302,7 +305,7 @@ function loginSection(order) {
         h(
           "div",
           { class: "actions" },
-          offerButton("Add an SSH key…", BUYER, () => addKeyDialog(tick(values.keys))),
+          buttonIfAllowed("Add an SSH key…", SELF_SERVICE, () => addKeyDialog(tick(values.keys))),
           !offer.keys.length
             ? quiet("You have no saved key yet.")
             : image?.default_user && quiet(`You log in as ${image.default_user}.`),
@@ -327,11 +330,11 @@ function firewallSection(order) {
   const { offer, values, plan, isWindows } = order;
   const service = isWindows ? "Remote Desktop (port 3389)" : "SSH (port 22)";
   const isPublic = plan?.public_ip_versions.length !== 0;
-  const create = () => newFirewallDialog({ owner: customer(), onCreated: tick(values.firewalls) });
+  const create = () => newFirewallDialog({ owner: signedInCustomer(), onCreated: tick(values.firewalls) });
   return {
     title: "Firewall",
     lead: "A firewall lets in only what its rules allow.",
-    actions: offerButton("Create a firewall…", BUYER, create),
+    actions: buttonIfAllowed("Create a firewall…", SELF_SERVICE, create),
     content: [
       tickList("Firewalls", values.firewalls, offer.firewalls, ({ inbound }) => openPorts(inbound)),
       !values.firewalls.length && isPublic &&
@@ -355,7 +358,7 @@ function networkSection({ offer, values, hasCloudInit }) {
     title: "Private network",
     lead: "It connects your servers, isolated from the internet.",
     actions: quotaLeft(offer, "networks") > 0 &&
-      offerButton("Create a network…", BUYER, () => createNetworkDialog(tick(values.networks))),
+      buttonIfAllowed("Create a network…", SELF_SERVICE, () => createNetworkDialog(tick(values.networks))),
     content: [
       tickList(
         "Private networks",
@@ -374,7 +377,7 @@ function networkSection({ offer, values, hasCloudInit }) {
 
 /** @param {Order} order */
 function backupsSection({ offer: { plans, prices }, values, plan }) {
-  if (!plans.some((one) => one.optional_backup_plan || one.backup_plan)) return false;
+  if (!plans.some((offered) => offered.optional_backup_plan || offered.backup_plan)) return false;
   const stored = prices.backup_gib
     ? ` Stored backups cost ${unitPrice(prices.backup_gib, prices.currency)} per GiB a month.`
     : "";
@@ -394,7 +397,7 @@ function backupsSection({ offer: { plans, prices }, values, plan }) {
 
 /** Rows of fields that can be removed. @param {string} thing @param {Values[]} rows
  * @param {(row: Values, name: string) => any} view */
-const removable = (thing, rows, view) =>
+const removableRows = (thing, rows, view) =>
   rows.map((row, index) => {
     function onclick() {
       rows.splice(index, 1);
@@ -403,18 +406,23 @@ const removable = (thing, rows, view) =>
     const name = `${thing} ${index + 1}`;
     const remove = h("button", { type: "button", "aria-label": `Remove ${name}`, onclick }, "Remove");
     const mounted = (/** @type {Element} */ element) => element.querySelector("input")?.focus();
-    return h("div", { key: row, class: "row", mounted: row === added ? mounted : null }, view(row, name), remove);
+    return h(
+      "div",
+      { key: row, class: "row", mounted: row === justAddedRow ? mounted : null },
+      view(row, name),
+      remove,
+    );
   });
 
 /** The row that takes the focus when it appears. @type {Values | undefined} */
-let added;
+let justAddedRow;
 
 /** @param {string} text @param {Values[]} rows @param {Values} row */
 function addButton(text, rows, row) {
   function onclick() {
-    rows.push(added = row);
+    rows.push(justAddedRow = row);
     draw();
-    queueMicrotask(() => added = undefined);
+    queueMicrotask(() => justAddedRow = undefined);
   }
   return h("button", { type: "button", onclick }, icon("plus"), text);
 }
@@ -427,7 +435,7 @@ function volumesSection({ offer: { prices }, values, plan }) {
     title: "Extra disks",
     lead: `More disk space${price}. These disks are deleted with the server.`,
     actions: addButton("Add a disk", values.volumes, { gib: "10" }),
-    content: removable(
+    content: removableRows(
       "disk",
       values.volumes,
       (row, name) => field(`Size of ${name} in GiB`, row, "gib", { inputmode: "numeric" }),
@@ -456,7 +464,7 @@ function nameSection({ values, suggested, name, title }) {
       h(
         "div",
         { class: "part" },
-        removable("label", values.labels, (row, name) => [
+        removableRows("label", values.labels, (row, name) => [
           field(`Key of ${name}`, row, "key", { placeholder: "env" }),
           field(`Value of ${name}`, row, "value", { placeholder: "production" }),
         ]),

@@ -17,9 +17,9 @@ export function passwordFields({ values, isWindows }) {
         (random) => PASSWORD_CHARACTERS[random % PASSWORD_CHARACTERS.length],
       ).join("");
     // Windows wants three kinds of characters, of which the hyphen is one.
-    do values.password = [part(), part(), part()].join("-"); while (
-      !/[a-z]/.test(values.password) || !/[A-Z]/.test(values.password)
-    );
+    do {
+      values.password = [part(), part(), part()].join("-");
+    } while (!/[a-z]/.test(values.password) || !/[A-Z]/.test(values.password));
     values.shows_password = true;
     draw();
   }

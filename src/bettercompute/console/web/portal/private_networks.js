@@ -1,16 +1,16 @@
 // @ts-check
 /** The dialogs of private networks. */
-import { ask } from "../api.js";
-import { checkbox, choice, field, fields, formDialog } from "../dialog.js";
+import { callApi } from "../api.js";
+import { checkbox, choice, field, fieldRow, formDialog } from "../dialog.js";
 import { h } from "../dom.js";
 import { changeInstance } from "../firewall_dialogs.js";
-import { entries } from "../inputs.js";
+import { splitList } from "../inputs.js";
 import { quiet } from "../lists.js";
 import { nameOrTitle } from "../names.js";
 import { listed } from "../words.js";
 import { chargeDialog } from "./charges.js";
 import { privateSetupDialog, setupButton } from "./guest_setup.js";
-import { button, BUYER, rowButtons, titleOf } from "./networking.js";
+import { actionButton, rowButtons, SELF_SERVICE, titleOf } from "./networking.js";
 import { notice } from "../parts.js";
 
 /** @typedef {Record<string, any>} Values */
@@ -21,27 +21,27 @@ export const nicIn = (server, network) =>
 
 /** @param {Values} server @param {Values} network */
 export const memberButtons = (server, network) => {
-  const of = `${titleOf(server)} in ${titleOf(network)}`;
+  const subject = `${titleOf(server)} in ${titleOf(network)}`;
   return rowButtons(
-    setupButton(of, () => privateSetupDialog(server, network)),
-    button("Firewall…", BUYER, () => filterDialog(server, network), { of, server }),
+    setupButton(subject, () => privateSetupDialog(server, network)),
+    actionButton("Firewall…", SELF_SERVICE, () => filterDialog(server, network), { subject, server }),
     disconnectButton(server, network),
   );
 };
 
 /** @param {Values} server @param {Values} network */
 export const disconnectButton = (server, network) =>
-  button("Disconnect…", BUYER, () => leaveDialog(server, network), {
-    of: `${titleOf(server)} in ${titleOf(network)}`,
+  actionButton("Disconnect…", SELF_SERVICE, () => leaveDialog(server, network), {
+    subject: `${titleOf(server)} in ${titleOf(network)}`,
     server,
   });
 
 /** A running server gains or loses a NIC only by a restart. @param {Values} server */
-const restarts = ({ state }) => !["stopped", "stopping", "off"].includes(state);
+const needsRestart = ({ state }) => !["stopped", "stopping", "off"].includes(state);
 
 /** @param {Values} server */
 const restartNotice = (server) =>
-  restarts(server) && notice("warn", `${titleOf(server)} restarts now, because its network interfaces change.`);
+  needsRestart(server) && notice("warn", `${titleOf(server)} restarts now, because its network interfaces change.`);
 
 /** @param {(network: Values) => unknown} [onCreated] */
 export function createNetworkDialog(onCreated) {
@@ -50,14 +50,14 @@ export function createNetworkDialog(onCreated) {
   chargeDialog("Create a private network", {
     button: "Create network",
     content: () => [
-      fields(field("Name", values, "name", { placeholder: "e.g. backend" }), field("IP range", values, "range")),
+      fieldRow(field("Name", values, "name", { placeholder: "e.g. backend" }), field("IP range", values, "range")),
       checkbox("Apply the servers' firewalls inside this network", values, "filtered"),
       quiet("Only the servers that you connect reach each other in it. Its traffic is free."),
     ],
     quote: () => "/v1/quotes/private-network",
     isReady: () => values.name.trim() !== "" && body().range !== "",
     async submit(key) {
-      const created = await ask("/v1/private-networks", { method: "POST", body: body(), key });
+      const created = await callApi("/v1/private-networks", { method: "POST", body: body(), key });
       onCreated?.(created);
     },
   });
@@ -86,7 +86,7 @@ export const removeRangeDialog = (network) =>
 
 /** @param {Values} network @param {string} range @param {string} key */
 const changeRange = ({ name }, range, key) =>
-  ask(`/v1/private-networks/${name}`, { method: "PATCH", body: { range }, key });
+  callApi(`/v1/private-networks/${name}`, { method: "PATCH", body: { range }, key });
 
 /** @param {Values} network one without members @param {{routers: Values[], reserved: Values[]}} its */
 export const deleteNetworkDialog = (network, { routers, reserved }) =>
@@ -95,7 +95,7 @@ export const deleteNetworkDialog = (network, { routers, reserved }) =>
     destroys: () => true,
     content: () => [
       h("p", null, "No server is connected to it. Any charge for it ends now."),
-      routers.map((one) => h("p", null, h("b", null, `Its router ${titleOf(one)} is deleted too.`))),
+      routers.map((router) => h("p", null, h("b", null, `Its router ${titleOf(router)} is deleted too.`))),
       reserved.length > 0 &&
       h(
         "p",
@@ -103,7 +103,7 @@ export const deleteNetworkDialog = (network, { routers, reserved }) =>
         h("b", null, `Its reserved IPs are deleted too: ${listed(reserved.map(({ address }) => address))}.`),
       ),
     ],
-    submit: (key) => ask(`/v1/private-networks/${network.name}?cascade=true`, { method: "DELETE", key }),
+    submit: (key) => callApi(`/v1/private-networks/${network.name}?cascade=true`, { method: "DELETE", key }),
   });
 
 /** Connect one of the servers to one of the networks. @param {Values[]} servers @param {Values[]} networks */
@@ -112,11 +112,11 @@ export function joinDialog(servers, networks) {
   const server = () => servers.find(({ instance_id }) => instance_id === values.server) ?? servers[0];
   const network = () => networks.find(({ name }) => name === values.network) ?? networks[0];
   formDialog("Connect to a private network", {
-    button: () => restarts(server()) ? "Connect and restart" : "Connect",
+    button: () => needsRestart(server()) ? "Connect and restart" : "Connect",
     content: () => [
-      fields(
-        choice("Server", values, "server", servers.map((one) => ({ value: one.instance_id, text: titleOf(one) }))),
-        choice("Network", values, "network", networks.map((one) => ({ value: one.name, text: titleOf(one) }))),
+      fieldRow(
+        choice("Server", values, "server", servers.map((vm) => ({ value: vm.instance_id, text: titleOf(vm) }))),
+        choice("Network", values, "network", networks.map((item) => ({ value: item.name, text: titleOf(item) }))),
       ),
       field("IP address", values, "address", { placeholder: `The next free one of ${network().range}` }),
       h("p", null, "Afterwards you configure that IP address inside the server. The next step shows how."),
@@ -124,7 +124,7 @@ export function joinDialog(servers, networks) {
     ],
     async submit(key) {
       const join = [[values.network, values.address.trim()].filter(Boolean).join("=")], joined = network();
-      privateSetupDialog(await changeInstance(server(), { join, restart: restarts(server()) }, key), joined);
+      privateSetupDialog(await changeInstance(server(), { join, restart: needsRestart(server()) }, key), joined);
     },
   });
 }
@@ -144,7 +144,8 @@ function filterDialog(server, network) {
       ),
     ],
     submit(key) {
-      const options = values.filtered ? ["filtered", ...entries(values.allowed)] : ["unfiltered"];
+      // The API takes `NETWORK+filtered+ADDRESS+...`, also for a NIC that exists.
+      const options = values.filtered ? ["filtered", ...splitList(values.allowed)] : ["unfiltered"];
       return changeInstance(server, { join: [[network.name, ...options].join("+")] }, key);
     },
   });
@@ -153,10 +154,10 @@ function filterDialog(server, network) {
 /** @param {Values} server @param {Values} network */
 const leaveDialog = (server, network) =>
   formDialog(`Disconnect ${titleOf(server)} from ${titleOf(network)}`, {
-    button: restarts(server) ? "Disconnect and restart" : "Disconnect",
+    button: needsRestart(server) ? "Disconnect and restart" : "Disconnect",
     content: () => [
       h("p", null, `It loses ${nicIn(server, network).address.split("/")[0]}, which another of your servers may get.`),
       restartNotice(server),
     ],
-    submit: (key) => changeInstance(server, { leave: [network.name], restart: restarts(server) }, key),
+    submit: (key) => changeInstance(server, { leave: [network.name], restart: needsRestart(server) }, key),
   });

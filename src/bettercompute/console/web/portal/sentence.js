@@ -2,11 +2,13 @@
 /** The API's texts as the portal shows them. */
 import { capitalized } from "../words.js";
 
-/** The word, unless it is in quotes, a name or a part of one. Quotes match too, so that they are skipped. */
+/** Matches "instance" or "guest" with its article and its plural s, unless it is a name or part of one.
+ * A quoted text matches too, without those groups, so that nothing within it is replaced. */
 const INSTANCE =
   /(?<!\w)(?:'.*?'|".*?")|(?<![\w./-]|instance )(?:(a)n )?(?:instance|guest(?! agent))(s?)(?![\w/=-]|\.\w)/g;
 
-/** The API writes clauses about instances, and the portal sentences about servers. @param {string} text */
+/** Turn a text of the API into a sentence for customers: "an instance is locked" becomes "A server is locked."
+ * @param {string} text */
 export function sentence(text) {
   const worded = text.replace(
     INSTANCE,

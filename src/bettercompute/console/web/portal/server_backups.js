@@ -1,18 +1,35 @@
 // @ts-check
 /** A server's backups: the automatic ones of its plan, making one, and restoring one. */
-import { ask } from "../api.js";
+import { callApi } from "../api.js";
 import { checkbox, field, fold, formDialog } from "../dialog.js";
 import { h } from "../dom.js";
-import { base, hasSelfService, refusal } from "../frame.js";
-import { whole } from "../inputs.js";
-import { actDialog, BUYER, DELETER, filled, isBusy, isGone, OPERATOR, pathOf } from "../instance_dialog.js";
-import { query, quiet, readAll, table } from "../lists.js";
+import { base, hasSelfService, isAllowed } from "../frame.js";
+import { parseInteger } from "../inputs.js";
+import {
+  actionDialog,
+  hasOpenWorkflow,
+  instancePath,
+  isGone,
+  nonEmpty,
+  OPERATOR,
+  RIGHT_TO_DELETE,
+  SELF_SERVICE,
+} from "../instance_dialog.js";
+import { quiet, readAllPages, table, withQuery } from "../lists.js";
 import { money, unitPrice } from "../money.js";
 import { counted, dayAndTime, size, when } from "../words.js";
-import { account, lacks, notIncluded } from "./account.js";
+import { account, hasZeroQuota, notIncludedHint } from "./account.js";
 import { chargeDialog, quotePath, readQuote } from "./charges.js";
-import { badge, loaded, panel } from "../parts.js";
-import { action, denial, hindrance, nameOf, PAYER, readPlans, whereToTurn } from "./server_facts.js";
+import { badge, panel, whenLoaded } from "../parts.js";
+import {
+  buttonUnless,
+  nameOf,
+  readPlans,
+  RIGHT_TO_CHANGE_PRICE,
+  whereToTurn,
+  whyDisksUnchangeable,
+  whyUnchangeable,
+} from "./server_facts.js";
 import { rebuildDialog } from "./server_reinstall.js";
 import { snapshotsPanel } from "./server_snapshots.js";
 
@@ -23,11 +40,11 @@ const EVERY_MS = 3_000;
 
 /** @param {Server} server */
 export function backupsTab(server) {
-  const reading = readAll(query("/v1/images", { backup_of: server.instance_id }), EVERY_MS);
+  const reading = readAllPages(withQuery("/v1/images", { backup_of: server.instance_id }), EVERY_MS);
   const included = server.included_backups;
-  const isRunning = isBusy(server) && server.workflow.type === "backup";
+  const isRunning = hasOpenWorkflow(server) && server.workflow.type === "backup";
   return [
-    !isGone(server) && automatic(server),
+    !isGone(server) && automaticBackupsPanel(server),
     panel(
       "Backups",
       {
@@ -36,26 +53,30 @@ export function backupsTab(server) {
           !server.shop_billed && " They stay when the server is deleted.",
         ],
         actions: isRunning
-          ? action("Cancel the backup…", denial(server, BUYER), () => cancelDialog(server))
-          : (included > 0 || !lacks("backups")) &&
-            action("Back up now…", hindrance(server, BUYER), () => backupDialog(server), "main"),
+          ? buttonUnless("Cancel the backup…", whyUnchangeable(server, SELF_SERVICE), () => cancelDialog(server))
+          : (included > 0 || !hasZeroQuota("backups")) &&
+            buttonUnless(
+              "Back up now…",
+              whyDisksUnchangeable(server, SELF_SERVICE),
+              () => backupDialog(server),
+              "main",
+            ),
       },
-      loaded(
-        reading,
-        (backups) => backups.length ? backupsTable(server, backups) : quiet("No backups yet."),
-      ),
+      whenLoaded(reading, (backups) => backups.length ? backupsTable(server, backups) : quiet("No backups yet.")),
       !isGone(server) &&
         (included
           ? quiet(`Your order includes ${counted(included, "manual backup")}.`)
-          : notIncluded("backups", "manual backups")),
+          : notIncludedHint("backups", "manual backups")),
     ),
     !isGone(server) && snapshotsPanel(server),
   ];
 }
 
-/** @param {Server} server */
-function automatic(server) {
-  const { backups: isBought, backup_plan, backup_due_at } = server, why = denial(server, PAYER);
+/** `server.backups`: the customer has bought them as an option. A `backup_plan` without that is included.
+ * @param {Server} server */
+function automaticBackupsPanel(server) {
+  const { backups: isBought, backup_plan, backup_due_at } = server,
+    why = whyUnchangeable(server, RIGHT_TO_CHANGE_PRICE);
   const buysHere = hasSelfService() && !server.shop_billed;
   const plan = buysHere && readPlans().value?.find(({ name }) => name === server.plan);
   if (!isBought && !backup_plan && !plan?.optional_backup_plan) {
@@ -65,16 +86,16 @@ function automatic(server) {
   const fee = plan?.backups_monthly ? `${money(plan.backups_monthly, plan.currency)} a month` : "no monthly fee";
   const due_ms = Date.parse(backup_due_at);
   const next = due_ms ? ` The next one is due ${due_ms > Date.now() ? when(due_ms) : "now"}.` : "";
-  const offer = `Daily backups for ${fee}, plus their storage.`;
+  const terms = `Daily backups for ${fee}, plus their storage.`;
   return panel("Automatic backups", {
     lead: isBought
       ? `Enabled${plan ? `, for ${fee}` : ""}.${next}`
       : backup_plan
       ? `Included.${next}`
-      : `Disabled. ${offer}`,
+      : `Disabled. ${terms}`,
     actions: isBought
-      ? action("Turn off…", why, () => offDialog(server))
-      : plan?.optional_backup_plan && action(backup_plan ? "Upgrade…" : "Turn on…", why, () => onDialog(server)),
+      ? buttonUnless("Turn off…", why, () => offDialog(server))
+      : plan?.optional_backup_plan && buttonUnless(backup_plan ? "Upgrade…" : "Turn on…", why, () => onDialog(server)),
   });
 }
 
@@ -83,8 +104,8 @@ const onDialog = (server) =>
   chargeDialog(`Turn on automatic backups of ${nameOf(server)}`, {
     button: "Turn on",
     content: () => h("p", null, "The server is backed up every day while it keeps running. Old backups are replaced."),
-    quote: () => quotePath(`${pathOf(server)}/quote`, { backups: true }),
-    submit: (key) => ask(pathOf(server), { method: "PATCH", body: { backups: true }, key }),
+    quote: () => quotePath(`${instancePath(server)}/quote`, { backups: true }),
+    submit: (key) => callApi(instancePath(server), { method: "PATCH", body: { backups: true }, key }),
   });
 
 /** @param {Server} server */
@@ -99,7 +120,8 @@ const offDialog = (server) =>
         " Those that you made yourself stay. The fee ends.",
       ),
     destroys: () => true,
-    submit: (key) => ask(pathOf(server), { method: "PATCH", body: { backups: false, delete_backups: true }, key }),
+    submit: (key) =>
+      callApi(instancePath(server), { method: "PATCH", body: { backups: false, delete_backups: true }, key }),
   });
 
 /** @param {Server} server @param {Backup[]} backups */
@@ -119,21 +141,21 @@ const backupsTable = (server, backups) =>
       h(
         "div",
         { class: "acts" },
-        action("Restore…", hindrance(server, OPERATOR), () => restoreDialog(server, backup)),
-        !refusal(DELETER) && [
-          !refusal(BUYER) && account()?.plans.length !== 0 && h(
+        buttonUnless("Restore…", whyDisksUnchangeable(server, OPERATOR), () => restoreDialog(server, backup)),
+        isAllowed(RIGHT_TO_DELETE) && [
+          isAllowed(SELF_SERVICE) && account()?.plans.length !== 0 && h(
             "a",
-            { class: "button", href: query(`${base}create`, { backup: backup.name, plan: server.plan }) },
+            { class: "button", href: withQuery(`${base}create`, { backup: backup.name, plan: server.plan }) },
             "New server",
           ),
-          action("Delete…", "", () => deleteDialog(backup)),
+          buttonUnless("Delete…", "", () => deleteDialog(backup)),
         ],
       ),
   });
 
 /** @param {Server} server */
 function backupDialog(server) {
-  const values = { title: "", keep: "" }, quoted = () => readQuote(quotePath(`${pathOf(server)}/quote`));
+  const values = { title: "", keep: "" }, quoted = () => readQuote(quotePath(`${instancePath(server)}/quote`));
   function charge() {
     if (server.included_backups) return null;
     const { quote, failure } = quoted();
@@ -144,7 +166,7 @@ function backupDialog(server) {
       : "It is free.";
     return h("p", null, h("b", null, text));
   }
-  actDialog(server, "backup", {
+  actionDialog(server, "backup", {
     button: "Back up",
     content: () => [
       h("p", null, "The server keeps running. Where possible, only the changes since the last backup are stored."),
@@ -156,7 +178,7 @@ function backupDialog(server) {
       values.keep.trim() && h("p", null, h("b", null, "Older manual backups are deleted when this one has succeeded.")),
       charge(),
     ],
-    body: () => ({ title: values.title.trim(), keep: whole(values.keep) }),
+    body: () => ({ title: values.title.trim(), keep: parseInteger(values.keep) }),
     isReady: () => quoted().quote !== null,
     destroys: () => values.keep.trim() !== "",
     needsHost: false,
@@ -165,7 +187,7 @@ function backupDialog(server) {
 
 /** @param {Server} server */
 const cancelDialog = (server) =>
-  actDialog(server, "backup/cancel", {
+  actionDialog(server, "backup/cancel", {
     title: `Cancel the backup of ${nameOf(server)}`,
     button: "Cancel the backup",
     content: () => h("p", null, "What was copied so far is deleted. The server is not affected."),
@@ -188,7 +210,7 @@ function restoreDialog(server, backup) {
         checkbox("Erase the current disks first. If the restore then fails, they are gone.", values, "erase_first"),
       ),
     ],
-    body: () => filled({ image: backup.name, ...values }),
+    body: () => nonEmpty({ image: backup.name, ...values }),
   });
 }
 
@@ -204,5 +226,5 @@ export const deleteDialog = ({ name, created_at }) =>
         " Servers that were created from it keep their disks.",
       ),
     destroys: () => true,
-    submit: () => ask(`/v1/images/${encodeURIComponent(name)}`, { method: "DELETE" }),
+    submit: () => callApi(`/v1/images/${encodeURIComponent(name)}`, { method: "DELETE" }),
   });

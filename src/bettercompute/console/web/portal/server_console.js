@@ -7,18 +7,20 @@ import { driverHint, drivesView } from "../instance_media.js";
 import { quiet } from "../lists.js";
 import { serialConsole } from "../serial_console.js";
 import { panel } from "../parts.js";
-import { action, denial, tabAddress, tabLink, whyNot } from "./server_facts.js";
+import { buttonUnless, tabLink, tabUrl, unavailableNotice, whyUnchangeable } from "./server_facts.js";
 import { sentence } from "./sentence.js";
 
 /** @typedef {import("./server_facts.js").Server} Server */
 
 /** @param {Server} server @param {string} [part] */
 export function consoleTab(server, part) {
-  const isSerial = part === "serial", why = denial(server, OPERATOR);
-  if (why) return panel("Console", {}, whyNot(server.suspended ? "A suspended server has no console." : why));
+  const isSerial = part === "serial", why = whyUnchangeable(server, OPERATOR);
+  if (why) {
+    return panel("Console", {}, unavailableNotice(server.suspended ? "A suspended server has no console." : why));
+  }
   /** @param {string} name @param {string} tab @param {boolean} isCurrent */
   const kind = (name, tab, isCurrent) =>
-    h("a", { href: tabAddress(server, tab), "aria-current": isCurrent && "true" }, name);
+    h("a", { href: tabUrl(server, tab), "aria-current": isCurrent && "true" }, name);
   const kinds = [kind("Screen", "console", !isSerial), kind("Serial console", "console/serial", isSerial)];
   return panel(
     "Console",
@@ -32,23 +34,22 @@ export function consoleTab(server, part) {
 
 /** @param {Server} server */
 function screenView(server) {
-  const screen = screenOf(server), { ending, status } = screen;
+  const guestScreen = screenOf(server), { endMessage, status } = guestScreen;
   const hint = status === "connecting" ? "Connecting…" : "Connected · Ctrl+. moves the focus out";
   return h(
     "div",
     { key: "screen", class: "part" },
-    screen.view("div", { class: "screen picture" }),
+    guestScreen.view("div", { class: "screen picture" }),
     // It stands outside the screen, where no guest can imitate it.
     h(
       "div",
       { key: "state", class: "apart line" },
-      h("p", { "aria-live": "polite", class: !ending && "quiet" }, ending ? sentence(ending) : hint),
+      h("p", { "aria-live": "polite", class: !endMessage && "quiet" }, endMessage ? sentence(endMessage) : hint),
       h(
         "div",
         { class: "actions" },
-        !ending
-          ? screen.buttons()
-          : screen.isInstalled && server.state === "running" && action("Reconnect", "", () => screen.retry()),
+        !endMessage ? guestScreen.buttons() : guestScreen.isInstalled && server.state === "running" &&
+          buttonUnless("Reconnect", "", () => guestScreen.retry()),
       ),
     ),
     !isSecureContext && quiet("This connection is not encrypted."),

@@ -1,13 +1,13 @@
 // @ts-check
 /** Deleting a server, and the protection against it. */
-import { ask } from "../api.js";
-import { attempt } from "../dialog.js";
+import { callApi } from "../api.js";
+import { runAction } from "../dialog.js";
 import { h } from "../dom.js";
-import { base, go, hasSelfService } from "../frame.js";
-import { actDialog, BUYER, DELETER, pathOf, wording } from "../instance_dialog.js";
+import { base, hasSelfService, navigate } from "../frame.js";
+import { actionDialog, instancePath, RIGHT_TO_DELETE, SELF_SERVICE, wording } from "../instance_dialog.js";
 import { counted } from "../words.js";
-import { panel, setting } from "../parts.js";
-import { action, denial, PAYER, whyNot } from "./server_facts.js";
+import { panel, settingRow } from "../parts.js";
+import { buttonUnless, RIGHT_TO_CHANGE_PRICE, unavailableNotice, whyUnchangeable } from "./server_facts.js";
 
 /** @typedef {import("./server_facts.js").Server} Server */
 
@@ -15,19 +15,26 @@ import { action, denial, PAYER, whyNot } from "./server_facts.js";
 export function protectionSetting(server) {
   const isOn = server.delete_protection;
   if (!isOn && !hasSelfService()) return null;
-  const flip = () => attempt(() => ask(pathOf(server), { method: "PATCH", body: { delete_protection: !isOn } }));
-  return setting(
+  const flip = () =>
+    runAction(() => callApi(instancePath(server), { method: "PATCH", body: { delete_protection: !isOn } }));
+  return settingRow(
     "Delete protection",
     isOn
       ? "Enabled. This server cannot be deleted, reinstalled or restored."
       : "Disabled. Turn it on to prevent an accidental deletion.",
-    action(isOn ? "Turn off protection" : "Turn on protection", denial(server, isOn ? DELETER : BUYER), flip),
+    buttonUnless(
+      isOn ? "Turn off protection" : "Turn on protection",
+      whyUnchangeable(server, isOn ? RIGHT_TO_DELETE : SELF_SERVICE),
+      flip,
+    ),
   );
 }
 
 /** @param {Server} server */
 export function deleteTab(server) {
-  const why = denial(server, { ...PAYER, ...DELETER }) || server.protected && wording.protection ||
+  // The provider sets `protected`, and the customer `delete_protection`.
+  const why = whyUnchangeable(server, { ...RIGHT_TO_CHANGE_PRICE, ...RIGHT_TO_DELETE }) ||
+    server.protected && wording.protection ||
     server.delete_protection && "To delete this server, first turn off its delete protection." || "";
   return [
     panel(
@@ -38,8 +45,8 @@ export function deleteTab(server) {
         }. This cannot be undone.`,
       },
       consequences(server),
-      whyNot(why, "To cancel this server"),
-      h("div", { class: "actions" }, action("Delete server…", why, () => deleteDialog(server), "danger")),
+      unavailableNotice(why, "To cancel this server"),
+      h("div", { class: "actions" }, buttonUnless("Delete server…", why, () => deleteDialog(server), "danger")),
     ),
     hasSelfService() && panel("", {}, protectionSetting(server)),
   ];
@@ -47,7 +54,7 @@ export function deleteTab(server) {
 
 /** @param {Server} server */
 function consequences({ volumes: all, boot_volume, snapshots, floating_addresses, shop_billed }) {
-  const volumes = all.filter((/** @type {{delete_with_instance: boolean}} */ one) => one.delete_with_instance);
+  const volumes = all.filter((/** @type {{delete_with_instance: boolean}} */ volume) => volume.delete_with_instance);
   const keepsRoot = boot_volume && !boot_volume.delete_with_instance;
   const disks = [!keepsRoot && "disk", volumes.length && counted(volumes.length, "extra disk")]
     .filter(Boolean).join(" and ");
@@ -71,9 +78,9 @@ function consequences({ volumes: all, boot_volume, snapshots, floating_addresses
 
 /** @param {Server} server */
 const deleteDialog = (server) =>
-  actDialog(server, "delete", {
+  actionDialog(server, "delete", {
     button: "Delete",
     content: () => consequences(server),
     destroys: () => true,
-    done: () => go(base),
+    done: () => navigate(base),
   });

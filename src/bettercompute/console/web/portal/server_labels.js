@@ -1,18 +1,18 @@
 // @ts-check
 /** A server's title and labels. Volumes use the same dialog for their labels. */
-import { ask } from "../api.js";
+import { callApi } from "../api.js";
 import { field, formDialog } from "../dialog.js";
 import { h } from "../dom.js";
 import { draw } from "../frame.js";
-import { isOpenStackLabel, OPERATOR, ownLabels, pathOf } from "../instance_dialog.js";
+import { instancePath, isOpenStackLabel, OPERATOR, userLabels } from "../instance_dialog.js";
 import { quiet } from "../lists.js";
-import { setting } from "../parts.js";
-import { action, denial, nameOf } from "./server_facts.js";
+import { settingRow } from "../parts.js";
+import { buttonUnless, nameOf, whyUnchangeable } from "./server_facts.js";
 
 /** @typedef {import("./server_facts.js").Server} Server */
 
 /** @param {Server} server @param {object} body */
-const change = (server, body) => ask(`${pathOf(server)}/labels`, { method: "PATCH", body });
+const change = (server, body) => callApi(`${instancePath(server)}/labels`, { method: "PATCH", body });
 
 /** @param {Server} server */
 export function renameDialog(server) {
@@ -29,7 +29,7 @@ export function renameDialog(server) {
 
 /** @param {any} thing a server or a volume */
 export function labelBadges(thing) {
-  const texts = ownLabels(thing).map(([key, value]) => value ? `${key}=${value}` : key);
+  const texts = userLabels(thing).map(([key, value]) => value ? `${key}=${value}` : key);
   return texts.length > 0 && h("span", { class: "server-labels" }, texts.map((text) => h("span", null, text)));
 }
 
@@ -37,16 +37,16 @@ export function labelBadges(thing) {
 export function labelsSetting(server) {
   /** @param {object} body */
   const save = (body) => change(server, body);
-  return setting(
+  return settingRow(
     "Labels",
     labelBadges(server) || "Labels such as env=prod help you to find servers in the list.",
-    action("Edit labels…", denial(server, OPERATOR), () => labelsDialog(nameOf(server), server, save)),
+    buttonUnless("Edit labels…", whyUnchangeable(server, OPERATOR), () => labelsDialog(nameOf(server), server, save)),
   );
 }
 
 /** @param {string} name @param {any} thing @param {(change: object) => Promise<any>} save */
 export function labelsDialog(name, thing, save) {
-  const had = new Map(ownLabels(thing));
+  const had = new Map(userLabels(thing));
   const rows = had.size ? [...had].map(([key, value]) => ({ key, value })) : [{ key: "", value: "" }];
   /** @param {{key: string, value: string}} row @param {number} index */
   const rowView = (row, index) =>

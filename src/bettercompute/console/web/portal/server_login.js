@@ -13,9 +13,9 @@ const PRIVATE = /^(10|192\.168|172\.(1[6-9]|2\d|3[01])|100\.(6[4-9]|[7-9]\d|1[01
 
 /** The IP address by which it is best known: a public one if it has any. @param {Server} server @returns {string} */
 export function mainAddress({ addresses, floating_addresses }) {
-  const floating = floating_addresses.map((/** @type {any} */ one) => one.address);
-  const all = [...addresses, ...floating.filter((/** @type {string} */ one) => !one.includes("/"))];
-  return all.find((one) => !PRIVATE.test(one)) ?? all[0] ?? "";
+  const floating = floating_addresses.map((/** @type {any} */ ip) => ip.address);
+  const all = [...addresses, ...floating.filter((/** @type {string} */ address) => !address.includes("/"))];
+  return all.find((address) => !PRIVATE.test(address)) ?? all[0] ?? "";
 }
 
 /** @param {Server} server */

@@ -13,14 +13,14 @@ import {
 } from "../firewall_dialogs.js";
 import { openPorts, portsInBrief, ruleInWords, rulesTable } from "../firewall_rules.js";
 import { base, hasSelfService } from "../frame.js";
-import { query, quiet, readAll, table } from "../lists.js";
+import { quiet, readAllPages, table, withQuery } from "../lists.js";
 import { counted } from "../words.js";
-import { lacks, notIncluded } from "./account.js";
+import { hasZeroQuota, notIncludedHint } from "./account.js";
 import { firewallLink } from "./firewalls_page.js";
 import { assignDialog, deleteButton, floatingTable, reverseNames } from "./floating_ips.js";
 import { extraSetupDialog, setupButton } from "./guest_setup.js";
-import { button, BUYER, OPERATOR, rowButtons, titleOf } from "./networking.js";
-import { badge, inlineCopy, loaded, panel, setting } from "../parts.js";
+import { actionButton, OPERATOR, rowButtons, SELF_SERVICE, titleOf } from "./networking.js";
+import { badge, inlineCopy, panel, settingRow, whenLoaded } from "../parts.js";
 import { joinDialog, memberButtons, nicIn } from "./private_networks.js";
 import { whereToTurn } from "./server_facts.js";
 import { endForwardingDialog, firstFirewallDialog, forwardPortDialog, openPortDialog } from "./server_ports.js";
@@ -31,14 +31,16 @@ import { NULL_ROUTED } from "./server_state.js";
 
 /** @param {Values} server */
 export function networkingTab(server) {
-  const names = query("/v1/reverse-dns", { instance_id: server.instance_id });
-  const readings = [names, "/v1/firewalls", "/v1/private-networks", "/v1/addresses"].map((path) => readAll(path));
+  const names = withQuery("/v1/reverse-dns", { instance_id: server.instance_id });
+  const readings = [names, "/v1/firewalls", "/v1/private-networks", "/v1/addresses"].map((path) => readAllPages(path));
   const unread = readings.find(({ value }) => !value);
-  if (unread) return loaded(unread, () => null);
+  if (unread) return whenLoaded(unread, () => null);
   const [records, firewalls, networks, addresses] = readings.map(({ value }) => /** @type {Values[]} */ (value));
-  // Only public addresses have reverse DNS.
+  // Only public addresses have reverse DNS, so an IPv4 address without a record is behind NAT.
   const own = records.filter(({ floating }) => !floating);
-  const isBehindNat = server.addresses.some((/** @type {string} */ one) => !isIpv6(one) && !recordsOf(one, own).length);
+  const isBehindNat = server.addresses.some((/** @type {string} */ address) =>
+    !isIpv6(address) && !recordsOf(address, own).length
+  );
   return [
     addressesPanel(server, records, addresses.filter(({ ordered }) => ordered)),
     firewallPanel(server, firewalls, isBehindNat),
@@ -54,17 +56,17 @@ const isIpv6 = (address) => address.includes(":");
 
 /** The records of an address and of the others in its prefix. @param {string} address @param {Values[]} records */
 function recordsOf(address, records) {
-  const prefix = records.find((one) => one.address === address)?.prefix;
-  return records.filter((one) => one.prefix === prefix);
+  const prefix = records.find((record) => record.address === address)?.prefix;
+  return records.filter((record) => record.prefix === prefix);
 }
 
 /** @param {Values} server @param {Values[]} records @param {Values[]} ordered the extra IPs of all servers */
 function addressesPanel(server, records, ordered) {
   const extras = ordered.filter(({ instance_id }) => instance_id === server.instance_id);
   const rows = [...server.addresses.map((/** @type {string} */ address) => ({ address })), ...extras]
-    .map((row) => ({ ...row, named: recordsOf(row.address, records) }));
+    .map((row) => ({ ...row, ownRecords: recordsOf(row.address, records) }));
   /** @param {Values} row */
-  function kind({ address, named, ordered, message, block }) {
+  function kind({ address, ownRecords, ordered, message, block }) {
     if (ordered) {
       return [
         "Extra public IPv4",
@@ -72,13 +74,15 @@ function addressesPanel(server, records, ordered) {
         block && h("div", { class: "alarm" }, `We have blocked it: ${block.reason}`),
       ];
     }
-    if (!isIpv6(address)) return named.length ? "Public IPv4" : "Private IPv4, behind NAT";
-    return named.length ? ["Public IPv6", h("div", { class: "quiet" }, named[0].prefix)] : "Private IPv6, behind NAT";
+    if (!isIpv6(address)) return ownRecords.length ? "Public IPv4" : "Private IPv4, behind NAT";
+    return ownRecords.length
+      ? ["Public IPv6", h("div", { class: "quiet" }, ownRecords[0].prefix)]
+      : "Private IPv6, behind NAT";
   }
   /** A block names an IPv4 address or a whole IPv6 prefix. @param {Values} row */
-  const isBlocked = ({ address, named }) =>
+  const isBlocked = ({ address, ownRecords }) =>
     server.blocks.some((/** @type {Values} */ { prefix }) =>
-      prefix.split("/")[0] === address || prefix === named[0]?.prefix
+      prefix.split("/")[0] === address || prefix === ownRecords[0]?.prefix
     );
   /** @param {Values} row */
   const setup = (row) =>
@@ -92,7 +96,8 @@ function addressesPanel(server, records, ordered) {
     table(rows, "address", {
       "IP address": (row) => [inlineCopy(row.address), isBlocked(row) && [" ", badge(...NULL_ROUTED)]],
       Type: kind,
-      ...records.length > 0 && { "Reverse DNS": (/** @type {Values} */ { named }) => reverseNames(named, server) },
+      ...records.length > 0 &&
+        { "Reverse DNS": (/** @type {Values} */ { ownRecords }) => reverseNames(ownRecords, server) },
       ...extras.length > 0 && { "": setup },
     }),
     (extras.length > 0 || server.shop_billed) && extrasHint(server),
@@ -113,7 +118,7 @@ const extrasHint = ({ os }) =>
   );
 
 /** @param {Values} server */
-function guardedBy({ firewalls, allow, inbound }) {
+function firewallLead({ firewalls, allow, inbound }) {
   if (!inbound.public) return "Behind NAT, the internet reaches only the forwarded ports.";
   if (firewalls.length) return "The server lets in what any of its firewalls allows.";
   return allow.length ? "The server has rules of its own." : "The server has no firewall, so all ports are open.";
@@ -127,18 +132,27 @@ function firewallPanel(server, firewalls, isBehindNat) {
   const actions = [
     // Without self-service, there are no named firewalls to create, so its own rules are the way to close ports.
     (hasOwnRules || !hasFirewalls && !hasSelfService()) &&
-    button("Edit rules…", OPERATOR, () => ownRulesDialog(server), { server }),
-    !hasFirewalls && button(creating, BUYER, () => firstFirewallDialog(server, firewalls), { server }),
-    firewalls.length > 0 && button("Choose firewalls…", BUYER, () => chooseFirewallsDialog(server), { server }),
-    button("Open a port…", BUYER, () => openPortDialog(server, firewalls, isBehindNat), { server, kind: "main" }),
+    actionButton("Edit rules…", OPERATOR, () => ownRulesDialog(server), { server }),
+    !hasFirewalls && actionButton(creating, SELF_SERVICE, () => firstFirewallDialog(server, firewalls), { server }),
+    firewalls.length > 0 &&
+    actionButton("Choose firewalls…", SELF_SERVICE, () => chooseFirewallsDialog(server), { server }),
+    actionButton("Open a port…", SELF_SERVICE, () => openPortDialog(server, firewalls, isBehindNat), {
+      server,
+      kind: "main",
+    }),
   ];
   /** @param {Values} firewall */
   const editButton = (firewall) =>
     !firewall.outdated &&
-    rowButtons(button("Edit rules…", BUYER, () => firewallRulesDialog(firewall), { of: titleOf(firewall), server }));
+    rowButtons(
+      actionButton("Edit rules…", SELF_SERVICE, () => firewallRulesDialog(firewall), {
+        subject: titleOf(firewall),
+        server,
+      }),
+    );
   return panel(
     "Firewall",
-    { lead: guardedBy(server), actions },
+    { lead: firewallLead(server), actions },
     h("div", { class: "open-now" }, h("span", null, "Open now"), openPorts(server.inbound)),
     hasOwnRules && ownRules(server).length > 0 && rulesTable(ownRules(server)),
     attached.length > 0 && table(attached, "firewall_id", {
@@ -153,29 +167,36 @@ function firewallPanel(server, firewalls, isBehindNat) {
 
 /** @param {Values} server */
 function forwardingPanel(server) {
-  const rows = server.ports.map((/** @type {Values} */ one) => ({ ...one, key: `${one.protocol}/${one.guest_port}` }));
+  const rows = server.ports.map((/** @type {Values} */ port) => ({
+    ...port,
+    key: `${port.protocol}/${port.guest_port}`,
+  }));
   const list = () =>
     table(rows, "key", {
       "Connect to": ({ address, port }) => inlineCopy(`${address}:${port}`),
       "Server's port": ({ key }) => ruleInWords(key),
-      "": (one) =>
-        rowButtons(button("Remove…", BUYER, () => endForwardingDialog(server, one), { of: one.key, server })),
+      "": (port) =>
+        rowButtons(
+          actionButton("Remove…", SELF_SERVICE, () => endForwardingDialog(server, port), { subject: port.key, server }),
+        ),
     });
-  const actions = !lacks("ports") && button("Forward a port…", BUYER, () => forwardPortDialog(server), { server });
+  const actions = !hasZeroQuota("ports") &&
+    actionButton("Forward a port…", SELF_SERVICE, () => forwardPortDialog(server), { server });
   const lead = "Ports of a shared public IPv4 address that lead to this server.";
   return panel(
     "Forwarded ports",
     { lead, actions },
     rows.length ? list() : quiet("No port is forwarded yet."),
-    notIncluded("ports", "forwarded ports"),
+    notIncludedHint("ports", "forwarded ports"),
   );
 }
 
 /** @param {Values} server @param {Values[]} networks all of the customer's */
 function networksPanel(server, networks) {
-  const joined = networks.filter((one) => nicIn(server, one));
-  const others = networks.filter((one) => one.range && !nicIn(server, one));
-  const actions = others.length > 0 && button("Connect…", BUYER, () => joinDialog([server], others), { server });
+  const joined = networks.filter((network) => nicIn(server, network));
+  const others = networks.filter((network) => network.range && !nicIn(server, network));
+  const actions = others.length > 0 &&
+    actionButton("Connect…", SELF_SERVICE, () => joinDialog([server], others), { server });
   const lead = joined.length ? "A network that you connect after creating the server must be set up inside it." : [
     "Not attached to a private network. Create one under ",
     h("a", { href: `${base}networks` }, "Networks"),
@@ -185,11 +206,11 @@ function networksPanel(server, networks) {
     "Private networks",
     { lead, actions },
     joined.length > 0 && table(joined, "network_id", {
-      Network: (one) => h("span", { class: "anywhere" }, titleOf(one)),
-      "IP address": (one) => inlineCopy(nicIn(server, one).address.split("/")[0]),
+      Network: (network) => h("span", { class: "anywhere" }, titleOf(network)),
+      "IP address": (network) => inlineCopy(nicIn(server, network).address.split("/")[0]),
       "IP range": ({ range }) => range,
-      Firewall: (one) => nicIn(server, one).filtered ? "Applied" : "Not applied",
-      "": (one) => memberButtons(server, one),
+      Firewall: (network) => nicIn(server, network).filtered ? "Applied" : "Not applied",
+      "": (network) => memberButtons(server, network),
     }),
   );
 }
@@ -197,13 +218,14 @@ function networksPanel(server, networks) {
 /** @param {Values} server @param {Values[]} addresses all of the customer's @param {Values[]} records */
 function floatingPanel(server, addresses, records) {
   const held = addresses.filter(({ instance_id }) => instance_id === server.instance_id);
-  const others = addresses.filter((one) => !held.includes(one) && one.state !== "removing");
-  const actions = others.length > 0 && button("Assign…", OPERATOR, () => assignDialog(others, [server]), { server });
+  const others = addresses.filter((floating) => !held.includes(floating) && floating.state !== "removing");
+  const actions = others.length > 0 &&
+    actionButton("Assign…", OPERATOR, () => assignDialog(others, [server]), { server });
   const link = h("a", { href: `${base}networks/floating-ips` }, "Floating IPs");
   const lead = held.length
     ? "Without NAT, each must be set up inside the server. The firewall applies to them too."
     : ["No floating IP is assigned. Order one under ", link, "."];
-  const list = held.length > 0 && floatingTable(held, { servers: [server], records, isOfOne: true });
+  const list = held.length > 0 && floatingTable(held, { servers: [server], records, isOnServerPage: true });
   return panel("Floating IPs", { lead, actions }, list);
 }
 
@@ -216,17 +238,23 @@ function advancedPanel(server) {
   return panel(
     "Advanced",
     {},
-    setting(
+    settingRow(
       "DHCP",
       dhcp
         ? "Enabled. The server gets its IPv4 address by DHCP."
         : "Disabled. Only a system without cloud-init needs it.",
-      button(dhcp ? "Turn off…" : "Turn on…", BUYER, () => dhcpDialog(server), { of: "DHCP", server }),
+      actionButton(dhcp ? "Turn off…" : "Turn on…", SELF_SERVICE, () => dhcpDialog(server), {
+        subject: "DHCP",
+        server,
+      }),
     ),
-    setting(
+    settingRow(
       "Direct SSH",
       ssh,
-      button(ssh_host_only ? "Unblock…" : "Block…", BUYER, () => sshTunnelDialog(server), { of: "SSH", server }),
+      actionButton(ssh_host_only ? "Unblock…" : "Block…", SELF_SERVICE, () => sshTunnelDialog(server), {
+        subject: "SSH",
+        server,
+      }),
     ),
   );
 }

@@ -1,13 +1,22 @@
 // @ts-check
-/** The work that goes on at a server, and what is wrong with it. All of it comes from the API, so a reload loses none. */
+/** The work that goes on at a server, and what is wrong with it. All of it comes from the API, so a reload loses
+ * none. */
 import { read } from "../api.js";
 import { h } from "../dom.js";
 import { base, frame, hasSelfService } from "../frame.js";
-import { actDialog, BUYER, isBusy, isGone, OPERATOR, pathOf } from "../instance_dialog.js";
-import { platformFix } from "../instance_platform.js";
+import { actionDialog, hasOpenWorkflow, instancePath, isGone, OPERATOR, SELF_SERVICE } from "../instance_dialog.js";
+import { platformFixButton } from "../instance_platform.js";
 import { clock, speed } from "../words.js";
 import { notice, progress } from "../parts.js";
-import { action, denial, imageTitle, nameOf, supportLink, suspensionHelp, tabLink } from "./server_facts.js";
+import {
+  buttonUnless,
+  imageTitle,
+  nameOf,
+  supportLink,
+  suspensionHelp,
+  tabLink,
+  whyUnchangeable,
+} from "./server_facts.js";
 import { endRescueDialog } from "./server_rescue.js";
 import { sentence } from "./sentence.js";
 
@@ -41,12 +50,14 @@ const CAUSES = [
 
 /** @param {Server} server */
 export function notices(server) {
-  const all = isGone(server) ? [farewell(server)] : [work(server), trouble(server), ...conditions(server)];
+  const all = isGone(server)
+    ? [deletionNotice(server)]
+    : [workNotice(server), troubleNotice(server), ...conditionNotices(server)];
   return all.some(Boolean) && h("div", { key: "notices", class: "part" }, all);
 }
 
 /** @param {Tone} tone @param {string} headline @param {any} text @param {...any} buttons */
-const says = (tone, headline, text, ...buttons) =>
+const noticeWith = (tone, headline, text, ...buttons) =>
   notice(
     tone,
     h("p", null, h("b", null, headline), " ", text),
@@ -54,31 +65,33 @@ const says = (tone, headline, text, ...buttons) =>
   );
 
 /** @param {Server} server */
-const farewell = (server) =>
-  server.state === "deleting" ? progress("The server is being deleted.") : says("plain", "This server is deleted.", [
-    "What is still under Volumes or Floating IPs is still billed. Any ",
-    tabLink(server, "backups", "backups"),
-    server.shop_billed
-      ? " may expire. "
-      : hasSelfService()
-      ? " stay, and are billed, until you delete them. "
-      : " stay. ",
-    h("a", { href: base }, "Show your servers"),
-  ]);
+const deletionNotice = (server) =>
+  server.state === "deleting"
+    ? progress("The server is being deleted.")
+    : noticeWith("plain", "This server is deleted.", [
+      "What is still under Volumes or Floating IPs is still billed. Any ",
+      tabLink(server, "backups", "backups"),
+      server.shop_billed
+        ? " may expire. "
+        : hasSelfService()
+        ? " stay, and are billed, until you delete them. "
+        : " stay. ",
+      h("a", { href: base }, "Show your servers"),
+    ]);
 
 /** @param {Server} server */
-function work(server) {
+function workNotice(server) {
   const { state, workflow, confirmed, host_away_since } = server;
   if (state === "importing") {
     return progress("We are importing this server. Billing begins at its first start.");
   }
-  if (isBusy(server)) return workflow.type === "move" ? migration(workflow) : backup(server);
+  if (hasOpenWorkflow(server)) return workflow.type === "move" ? migration(workflow) : backup(server);
   if (["failed", "lost"].includes(state) || host_away_since) return null;
   if (server.rebuilding) {
     const isRestore = server.image !== server.system_image;
     return progress(isRestore ? "The backup is being restored." : `${imageTitle(server.image)} is being installed.`);
   }
-  if (server.snapshots.some((/** @type {any} */ one) => one.state === "reverting")) {
+  if (server.snapshots.some((/** @type {any} */ snapshot) => snapshot.state === "reverting")) {
     return progress("The snapshot is being restored.");
   }
   if (state === "stopping") return progress("The server is shutting down.");
@@ -89,7 +102,7 @@ function work(server) {
 /** The state does not say why a server starts, but its last request does. @param {Server} server */
 function startText(server) {
   /** @type {{by: string, type: string, text: string}[]} */
-  const items = read(`${pathOf(server)}/activity?limit=10`).value?.items ?? [];
+  const items = read(`${instancePath(server)}/activity?limit=10`).value?.items ?? [];
   const last = items.find(({ by, type }) => by !== "system" && !/^tunnel|label$/.test(type));
   // An order is several requests if its plan includes backups.
   const isNew = items.at(-1)?.type === "instance.create" && items.every(({ type }) => type !== "instance.changed");
@@ -119,10 +132,10 @@ function backup(server) {
 }
 
 /** What keeps it from running as it should, and what the customer can do. @param {Server} server */
-function trouble(server) {
+function troubleNotice(server) {
   const { state, reason, message } = server;
   if (state === "lost") {
-    return says("bad", "This server's disks cannot be found.", [
+    return noticeWith("bad", "This server's disks cannot be found.", [
       "Please ",
       supportLink(),
       ": we may be able to recover it. You can also create a new server from one of its ",
@@ -132,14 +145,14 @@ function trouble(server) {
   }
   if (reason.startsWith("iso-")) {
     if (reason === "iso-pending") return progress("The ISO is being downloaded, and is inserted when it has arrived.");
-    return says("bad", reason === "iso-hash" ? "An ISO is damaged." : "An ISO could not be downloaded.", [
+    return noticeWith("bad", reason === "iso-hash" ? "An ISO is damaged." : "An ISO could not be downloaded.", [
       state === "failed" ? "The server starts when you eject it under " : "Eject it under ",
       tabLink(server, "rescue", "Rescue and ISO"),
       ".",
     ]);
   }
   if (reason === "pool-unreachable") {
-    return says("bad", "This server's storage is offline.", [
+    return noticeWith("bad", "This server's storage is offline.", [
       "The cause is on our side. If this lasts, ",
       supportLink(),
       ".",
@@ -147,99 +160,106 @@ function trouble(server) {
   }
   if (state !== "failed") return message && notice("warn", sentence(message));
   if (["disk-full", "disk-full-pending"].includes(reason)) {
-    return says(
+    return noticeWith(
       "warn",
       "This server is paused.",
       "It resumes without losing data as soon as we have freed disk space.",
     );
   }
-  const cause = CAUSES.find(([reasons]) => reasons.includes(reason))?.[1] ??
-    `The cause is on our side. ${RETRIED}`;
-  return says(
+  const cause = CAUSES.find(([reasons]) => reasons.includes(reason))?.[1] ?? `The cause is on our side. ${RETRIED}`;
+  return noticeWith(
     "bad",
     "This server could not start.",
     [cause, " If this lasts, ", supportLink(), reason && [" and mention the code ", h("code", null, reason)], "."],
-    platformFix(server),
-    wayBack(server),
+    platformFixButton(server),
+    keepDiskButton(server),
   );
 }
 
 /** A reinstall, restore or revert that has failed has left the old disks as they were. @param {Server} server */
-function wayBack(server) {
-  const isReverting = server.snapshots.some((/** @type {any} */ one) => one.state === "reverting");
+function keepDiskButton(server) {
+  const isReverting = server.snapshots.some((/** @type {any} */ snapshot) => snapshot.state === "reverting");
   const route = isReverting ? "revert" : server.rebuilding && server.reason !== "restore-failed" && "rebuild";
-  return route && action("Keep the old disk…", denial(server, OPERATOR), () =>
-    actDialog(server, `${route}/cancel`, {
-      title: `Keep the old disk of ${nameOf(server)}`,
-      button: "Keep the old disk",
-      content: () => h("p", null, "The failed change is cancelled, and the server starts from its previous disk."),
-    }));
+  return route &&
+    buttonUnless(
+      "Keep the old disk…",
+      whyUnchangeable(server, OPERATOR),
+      () =>
+        actionDialog(server, `${route}/cancel`, {
+          title: `Keep the old disk of ${nameOf(server)}`,
+          button: "Keep the old disk",
+          content: () => h("p", null, "The failed change is cancelled, and the server starts from its previous disk."),
+        }),
+    );
 }
 
 /** @param {{state: string, may_restart: boolean}} change one that a shop has sold */
 function pendingChange({ state, may_restart }) {
   const restart = may_restart ? "The server may restart once for it." : "It does not restart the server.";
   return state === "blocked"
-    ? says("warn", "Your upgrade or order change is delayed.", [
+    ? noticeWith("warn", "Your upgrade or order change is delayed.", [
       `We could not apply it yet, and our staff have been notified. ${restart} If it is urgent, `,
       supportLink(),
       ".",
     ])
-    : says(
+    : noticeWith(
       "busy",
       "Your upgrade or order change is pending.",
       `We apply it automatically as soon as we can. ${restart}`,
     );
 }
 
-/** What lasts for a while. @param {Server} server */
-function conditions(server) {
+/** The notices about lasting states, such as a suspension or a null route. @param {Server} server */
+function conditionNotices(server) {
   const { state, workflow, host_away_since, rescue_image, throttle_bits_per_second: bits } = server;
   const seeSupport = ["Please ", supportLink(), "."];
   return [
     server.suspended &&
-    says("warn", "This server is suspended.", [
+    noticeWith("warn", "This server is suspended.", [
       "Its disks and IP addresses are kept. ",
       // No shop can lift the suspension of a client's whole account.
       suspensionHelp(server.shop_billed && !frame.me?.suspended),
     ]),
     server.pending_change && pendingChange(server.pending_change),
-    host_away_since && says(
+    host_away_since && noticeWith(
       "warn",
       `This server's host has been offline since ${clock(host_away_since)}.`,
       "The server may still be running. You see its last known state, and changes take effect when the host is back.",
     ),
-    state === "off" && says("plain", "This server has powered itself off.", "It is still billed. Start it to use it."),
-    rescue_image && says(
+    state === "off" &&
+    noticeWith("plain", "This server has powered itself off.", "It is still billed. Start it to use it."),
+    rescue_image && noticeWith(
       "warn",
       "This server is in rescue mode.",
       `It runs ${imageTitle(rescue_image)}, with its own disks attached.`,
-      action("End rescue mode…", denial(server, OPERATOR), () => endRescueDialog(server)),
+      buttonUnless("End rescue mode…", whyUnchangeable(server, OPERATOR), () => endRescueDialog(server)),
     ),
     state === "running" && server.from_iso && server.isos[0] === server.image &&
-    says("busy", "The installer is inserted.", [
+    noticeWith("busy", "The installer is inserted.", [
       "Install the system on the ",
       tabLink(server, "console", "console"),
       ", and eject the ISO afterwards.",
     ]),
     workflow?.type === "backup" && workflow.state === "failed" &&
-    says("bad", `The last backup failed at ${clock(workflow.ended_at)}.`, [
+    noticeWith("bad", `The last backup failed at ${clock(workflow.ended_at)}.`, [
       "The server is not affected. ",
-      denial(server, BUYER) ? seeSupport : ["Try again under ", tabLink(server, "backups", "Backups"), "."],
+      whyUnchangeable(server, SELF_SERVICE)
+        ? seeSupport
+        : ["Try again under ", tabLink(server, "backups", "Backups"), "."],
     ]),
     server.backup_overdue &&
-    says("warn", `The automatic backup of ${clock(server.backup_due_at)} is overdue.`, [
+    noticeWith("warn", `The automatic backup of ${clock(server.backup_due_at)} is overdue.`, [
       "If this lasts, ",
       supportLink(),
       ".",
     ]),
-    bits > 0 && says(
+    bits > 0 && noticeWith(
       "warn",
       `Its speed is limited to ${speed(bits)}.`,
       "The included traffic is used up. The limit ends when your traffic resets, or when you upgrade to a plan with more.",
     ),
     ...server.blocks.map((/** @type {any} */ { prefix, reason, until }) =>
-      says("bad", `We have blocked ${prefix.replace(/\/32$/, "")} with a null route.`, [
+      noticeWith("bad", `We have blocked ${prefix.replace(/\/32$/, "")} with a null route.`, [
         reason && `${sentence(reason)} `,
         until ? `No traffic passes until ${clock(until)}.` : ["No traffic passes. ", seeSupport],
       ])

@@ -1,6 +1,6 @@
 // @ts-check
 /** When a server should have run, and did not. */
-import { query, readAll, table, time } from "../lists.js";
+import { readAllPages, table, time, withQuery } from "../lists.js";
 import { badge, panel } from "../parts.js";
 import { counted, monthAfter } from "../words.js";
 import { RARELY_MS } from "./server_facts.js";
@@ -28,13 +28,14 @@ function duration(ms) {
   return minutes < 120 ? counted(minutes, "minute") : counted(Math.round(minutes / 6) / 10, "hour");
 }
 
-/** Nothing, unless it has had an outage in this month or the last. @param {import("./server_facts.js").Server} server */
+/** Nothing, unless it has had an outage in this month or the last.
+ * @param {import("./server_facts.js").Server} server */
 export function outagesPanel({ instance_id }) {
   const month = new Date().toISOString().slice(0, 7);
   const listed = [monthAfter(month, -1), month]
-    .flatMap((month) => readAll(query("/v1/outages", { instance_id, month }), RARELY_MS).value ?? []);
+    .flatMap((month) => readAllPages(withQuery("/v1/outages", { instance_id, month }), RARELY_MS).value ?? []);
   // One that reaches into both months is in both lists.
-  const outages = [...new Map(listed.map((one) => [one.outage_id, one])).values()]
+  const outages = [...new Map(listed.map((outage) => [outage.outage_id, outage])).values()]
     .sort((a, b) => Date.parse(b.since) - Date.parse(a.since));
   return outages.length > 0 && panel(
     "Outages",

@@ -3,15 +3,15 @@
 import { read } from "../api.js";
 import { h } from "../dom.js";
 import { base, hasSelfService } from "../frame.js";
-import { isGone, pathOf } from "../instance_dialog.js";
+import { instancePath, isGone } from "../instance_dialog.js";
 import { graphsView } from "../instance_graphs.js";
 import { readTraffic } from "../instance_traffic.js";
 import { usageView } from "../instance_usage.js";
-import { facts, opened, query, quiet, readAll } from "../lists.js";
+import { expandable, facts, quiet, readAllPages, withQuery } from "../lists.js";
 import { money, sum } from "../money.js";
 import { calendarDay, counted, dayAndTime, number, size, speed, traffic } from "../words.js";
 import { quoteRates, readQuote } from "./charges.js";
-import { columns, loaded, panel, usage } from "../parts.js";
+import { columns, panel, usageBar, whenLoaded } from "../parts.js";
 import { protectionSetting } from "./server_delete.js";
 import { imageTitle, RARELY_MS } from "./server_facts.js";
 import { labelsSetting } from "./server_labels.js";
@@ -22,7 +22,7 @@ import { spreadSetting } from "./spread_views.js";
 
 /** @param {Server} server */
 export function overviewTab(server) {
-  const days = opened("days", "Usage by day", () => usageView(server));
+  const days = expandable("days", "Usage by day", () => usageView(server));
   if (isGone(server)) return [columns(details(server), thisMonth(server)), panel("", {}, days)];
   return [
     loginPanel(server),
@@ -35,38 +35,39 @@ export function overviewTab(server) {
 /** @param {...any} parts */
 const joined = (...parts) => parts.filter(Boolean).join(", ");
 
-/** @param {Server} one */
-const details = (one) =>
+/** @param {Server} server */
+const details = (server) =>
   panel(
     "Details",
     {},
     facts({
       CPU: joined(
-        counted(one.vcpus, one.dedicated ? "dedicated vCPU" : "vCPU"),
-        one.cpu_percent > 0 && `limited to ${one.cpu_percent} % of one CPU`,
+        counted(server.vcpus, server.dedicated ? "dedicated vCPU" : "vCPU"),
+        server.cpu_percent > 0 && `limited to ${server.cpu_percent} % of one CPU`,
       ),
-      Memory: size(one.memory_bytes),
+      Memory: size(server.memory_bytes),
       Disk: joined(
-        size(one.disk_bytes),
-        one.disk_iops > 0 && `${number(one.disk_iops)} IOPS`,
-        one.disk_bytes_per_second > 0 && `${size(one.disk_bytes_per_second)}/s`,
+        size(server.disk_bytes),
+        server.disk_iops > 0 && `${number(server.disk_iops)} IOPS`,
+        server.disk_bytes_per_second > 0 && `${size(server.disk_bytes_per_second)}/s`,
       ),
-      "Extra disks": joined(...one.volumes.map((/** @type {any} */ volume) => size(volume.size_bytes))),
-      GPUs: one.device_ids.length > 0 && `${one.device_ids.length} ${one.gpu_model}`,
-      Booking: one.booking_id && h("a", { href: query(`${base}gpus`, { booking: one.booking_id }) }, "Show its GPUs"),
+      "Extra disks": joined(...server.volumes.map((/** @type {any} */ volume) => size(volume.size_bytes))),
+      GPUs: server.device_ids.length > 0 && `${server.device_ids.length} ${server.gpu_model}`,
+      Booking: server.booking_id &&
+        h("a", { href: withQuery(`${base}gpus`, { booking: server.booking_id }) }, "Show its GPUs"),
       Network: joined(
-        one.bandwidth_bits_per_second > 0 && speed(one.bandwidth_bits_per_second),
-        one.connections > 0 && counted(one.connections, "connection"),
+        server.bandwidth_bits_per_second > 0 && speed(server.bandwidth_bits_per_second),
+        server.connections > 0 && counted(server.connections, "connection"),
       ),
       System: joined(
-        one.system_image && imageTitle(one.system_image),
-        one.system_image !== one.image && "restored from a backup",
-        one.from_iso && "installed from an ISO",
+        server.system_image && imageTitle(server.system_image),
+        server.system_image !== server.image && "restored from a backup",
+        server.from_iso && "installed from an ISO",
       ),
-      Licences: joined(...one.licences),
-      "Hostname": one.hostname || one.name,
-      Order: one.reference,
-      Created: dayAndTime(one.created_at),
+      Licences: joined(...server.licences),
+      "Hostname": server.hostname || server.name,
+      Order: server.reference,
+      Created: dayAndTime(server.created_at),
     }),
   );
 
@@ -75,7 +76,7 @@ const details = (one) =>
 function thisMonth(server) {
   const { instance_id } = server, from = `${new Date().toISOString().slice(0, 7)}-01`;
   const costs = hasSelfService() ? read("/v1/ledger/costs", RARELY_MS) : null;
-  const quote = costs && !isGone(server) ? readQuote(`${pathOf(server)}/quote`).quote : null;
+  const quote = costs && !isGone(server) ? readQuote(`${instancePath(server)}/quote`).quote : null;
   /** @param {any} answer */
   const cost = ({ items, currency }) => {
     const own = /** @type {any[]} */ (items).filter(({ resource_id }) => resource_id === instance_id);
@@ -96,9 +97,9 @@ function thisMonth(server) {
   return panel(
     "This month",
     {},
-    costs && !server.shop_billed && loaded(costs, cost),
-    quote && loaded(readTraffic(server), (found) => allowance(found, quote)),
-    loaded(readAll(query("/v1/usage", { instance_id, from }), RARELY_MS), sent),
+    costs && !server.shop_billed && whenLoaded(costs, cost),
+    quote && whenLoaded(readTraffic(server), (found) => allowance(found, quote)),
+    whenLoaded(readAllPages(withQuery("/v1/usage", { instance_id, from }), RARELY_MS), sent),
     quote && !server.shop_billed && quoteRates(quote),
   );
 }
@@ -109,7 +110,7 @@ function allowance({ allowance_bytes, sent_bytes, overage_bytes, shared, resets_
   if (allowance_bytes === null) return rate ? null : quiet("Traffic is unlimited.");
   const included_bytes = rate?.included_bytes ?? 0;
   return [
-    usage(
+    usageBar(
       shared ? "Shared traffic of your servers" : "Traffic",
       sent_bytes / (allowance_bytes || 1),
       `${traffic(sent_bytes)} of ${traffic(allowance_bytes)} included`,

@@ -1,26 +1,26 @@
 // @ts-check
 /** One server: its head with the power buttons, what needs attention, and its tabs. */
-import { ask, read } from "../api.js";
-import { attempt } from "../dialog.js";
+import { callApi, read } from "../api.js";
+import { runAction } from "../dialog.js";
 import { h } from "../dom.js";
 import { base } from "../frame.js";
 import {
-  actDialog,
+  actionDialog,
   canBoot,
-  CUT,
-  filled,
+  instancePath,
   isGone,
-  isMoving,
+  isMigrating,
   isOn,
+  nonEmpty,
   OPERATOR,
-  pathOf,
+  POWER_CUT_WARNING,
   shutdownFields,
 } from "../instance_dialog.js";
-import { emptyState, inlineCopy, loaded, pageHead, tabBar } from "../parts.js";
+import { emptyState, inlineCopy, pageHead, tabBar, whenLoaded } from "../parts.js";
 import { lazy } from "./lazy.js";
 import { activityTab } from "./server_activity.js";
 import { deleteTab } from "./server_delete.js";
-import { action, denial, imageTitle, nameOf, planTitle, tabAddress } from "./server_facts.js";
+import { buttonUnless, imageTitle, nameOf, planTitle, tabUrl, whyUnchangeable } from "./server_facts.js";
 import { renameDialog } from "./server_labels.js";
 import { mainAddress } from "./server_login.js";
 import { notices } from "./server_notices.js";
@@ -33,10 +33,10 @@ import { stateBadges } from "./server_state.js";
 const EVERY_MS = 1_000;
 const BACK = { name: "Servers", href: base };
 
-/** By the part of the address. `outlives`: a deleted server has it too.
- * @type {[string, {name: string, view: (server: Server, part?: string) => any, outlives?: boolean}][]} */
+/** By the part of the URL. `isShownIfDeleted`: a deleted server has it too.
+ * @type {[string, {name: string, view: (server: Server, part?: string) => any, isShownIfDeleted?: boolean}][]} */
 const TABS = [
-  ["", { name: "Overview", view: overviewTab, outlives: true }],
+  ["", { name: "Overview", view: overviewTab, isShownIfDeleted: true }],
   ["console", { name: "Console", view: lazy(async () => (await import("./server_console.js")).consoleTab) }],
   ["networking", {
     name: "Networking",
@@ -45,28 +45,35 @@ const TABS = [
   ["backups", {
     name: "Backups",
     view: lazy(async () => (await import("./server_backups.js")).backupsTab),
-    outlives: true,
+    isShownIfDeleted: true,
   }],
   ["resize", { name: "Resize", view: lazy(async () => (await import("./server_resize.js")).resizeTab) }],
   ["reinstall", { name: "Reinstall", view: lazy(async () => (await import("./server_reinstall.js")).reinstallTab) }],
   ["rescue", { name: "Rescue and ISO", view: rescueTab }],
-  ["activity", { name: "Activity", view: activityTab, outlives: true }],
+  ["activity", { name: "Activity", view: activityTab, isShownIfDeleted: true }],
   ["delete", { name: "Delete", view: deleteTab }],
 ];
 
-/** The parts of the address, as they stand in it. @param {string} [part] */
+/** The arguments are the parts of the path `servers/ID/TAB/PART`. @param {string} [part] */
 export function serverPage(id = "", tab = "", part) {
   if (!id) return notFound();
   const reading = read(`/v1/instances/${id}`, EVERY_MS), server = reading.value;
   if (!server) {
-    return reading.failure?.isRefusal ? notFound() : [pageHead("Server", { back: BACK }), loaded(reading, () => null)];
+    return reading.failure?.isRefusal
+      ? notFound()
+      : [pageHead("Server", { back: BACK }), whenLoaded(reading, () => null)];
   }
-  const tabs = TABS.filter(([, { outlives }]) => outlives || !isGone(server));
+  const tabs = TABS.filter(([, { isShownIfDeleted }]) => isShownIfDeleted || !isGone(server));
   const [current, { view }] = tabs.find(([path]) => path === tab) ?? tabs[0];
   return [
-    pageHead(nameOf(server), { back: BACK, beside: beside(server), lead: summary(server), actions: power(server) }),
+    pageHead(nameOf(server), {
+      back: BACK,
+      beside: beside(server),
+      lead: summary(server),
+      actions: powerButtons(server),
+    }),
     notices(server),
-    tabBar(tabs.map(([path, { name }]) => ({ name, href: tabAddress(server, path), isCurrent: path === current }))),
+    tabBar(tabs.map(([path, { name }]) => ({ name, href: tabUrl(server, path), isCurrent: path === current }))),
     h("div", { key: `tab ${current}`, class: "tab" }, view(server, part)),
   ];
 }
@@ -85,7 +92,7 @@ const notFound = () => [
 function beside(server) {
   return [
     h("span", { "aria-live": "polite" }, stateBadges(server)),
-    action("Rename…", denial(server, OPERATOR), () => renameDialog(server), "slight"),
+    buttonUnless("Rename…", whyUnchangeable(server, OPERATOR), () => renameDialog(server), "slight"),
   ];
 }
 
@@ -96,39 +103,40 @@ const summary = (server) =>
     server.system_image && imageTitle(server.system_image),
     server.location,
     server.plan && `Plan ${planTitle(server.plan)}`,
-  ].filter(Boolean).map((one) => h("span", null, one));
+  ].filter(Boolean).map((part) => h("span", null, part));
 
 /** @param {Server} server */
-function power(server) {
-  if (denial(server, OPERATOR)) return null;
-  const { state } = server, isWanted = !["stopped", "stopping", "off"].includes(state);
-  const start = () => attempt(() => ask(`${pathOf(server)}/start`, { method: "POST" }));
+function powerButtons(server) {
+  if (whyUnchangeable(server, OPERATOR)) return null;
+  const { state } = server, isMeantToRun = !["stopped", "stopping", "off"].includes(state);
+  const start = () => runAction(() => callApi(`${instancePath(server)}/start`, { method: "POST" }));
   const stop = () =>
     shutdownDialog(server, "stop", "Shut down", "It keeps its disks and IP addresses, and is still billed.");
   const restart = () => shutdownDialog(server, "restart", "Restart", "Then it starts again.");
   return [
-    canBoot(server) && !isOn(server) && !["starting", "stopping"].includes(state) && action("Start", "", start, "main"),
-    canBoot(server) && isOn(server) && action("Restart…", "", restart),
-    (canBoot(server) || isMoving(server)) && isWanted && action("Shut down…", "", stop),
-    state === "stopping" && action("Power off…", "", () => cutDialog(server)),
+    canBoot(server) && !isOn(server) && !["starting", "stopping"].includes(state) &&
+    buttonUnless("Start", "", start, "main"),
+    canBoot(server) && isOn(server) && buttonUnless("Restart…", "", restart),
+    (canBoot(server) || isMigrating(server)) && isMeantToRun && buttonUnless("Shut down…", "", stop),
+    state === "stopping" && buttonUnless("Power off…", "", () => cutDialog(server)),
   ];
 }
 
 /** @param {Server} server @param {string} route @param {string} button @param {string} afterwards */
 function shutdownDialog(server, route, button, afterwards) {
   const values = { force: false };
-  actDialog(server, route, {
+  actionDialog(server, route, {
     button,
     content: () => shutdownFields(server, values, afterwards),
-    body: () => filled(values),
+    body: () => nonEmpty(values),
   });
 }
 
 /** @param {Server} server */
 const cutDialog = (server) =>
-  actDialog(server, "stop", {
+  actionDialog(server, "stop", {
     title: `Power off ${nameOf(server)}`,
     button: "Power off",
-    content: () => h("p", null, `${CUT} It stays off.`),
+    content: () => h("p", null, `${POWER_CUT_WARNING} It stays off.`),
     body: () => ({ force: true }),
   });

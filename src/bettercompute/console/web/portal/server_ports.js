@@ -1,7 +1,7 @@
 // @ts-check
 /** The dialogs that open a port of one server, whatever guards it now: nothing, its own rules, firewalls or NAT. */
-import { ask, read } from "../api.js";
-import { choice, closeButton, field, fields, formDialog, openDialog } from "../dialog.js";
+import { callApi, read } from "../api.js";
+import { choice, closeButton, field, fieldRow, formDialog, openDialog } from "../dialog.js";
 import { h } from "../dom.js";
 import {
   changeInstance,
@@ -34,7 +34,7 @@ function freeName(server, firewalls) {
   const stem = `${server.name.toLowerCase().replaceAll(/[^a-z0-9]/g, "-").slice(0, NAME_STEM_MAX)}-firewall`;
   for (let count = 1;; count++) {
     const name = count === 1 ? stem : `${stem}-${count}`;
-    if (!firewalls.some((one) => one.name === name)) return name;
+    if (!firewalls.some((firewall) => firewall.name === name)) return name;
   }
 }
 
@@ -42,18 +42,19 @@ function freeName(server, firewalls) {
 const textsOf = (rules) => rules.map(({ rule }) => rule);
 
 /** What a server would let in with a firewall that does not exist yet: the same as with those rules as its own.
+ * An empty `allow` would open all ports, so "icmp" stands for no rules.
  * @param {Values} server @param {string[]} rules */
 const previewRules = (server, rules) =>
   previewInstance(server, { firewalls: [], allow: rules.length ? rules : ["icmp"] });
 
 /** Return the function that creates a firewall and adds it to a server's. If the second step has failed, the next
  * try uses the same firewall. @param {Values} server */
-function creator(server) {
+function firewallCreator(server) {
   /** @type {Values | null} */ let created = null;
   return async (/** @type {{name?: string, title?: string, rules: Rule[]}} */ body, /** @type {string} */ key) => {
     const firewall = created
-      ? await ask(firewallPath(created), { method: "PATCH", body })
-      : await ask("/v1/firewalls", { method: "POST", body, key });
+      ? await callApi(firewallPath(created), { method: "PATCH", body })
+      : await callApi("/v1/firewalls", { method: "POST", body, key });
     created = firewall;
     await changeInstance(server, { firewalls: [...firewallIds(latest(server)), firewall.firewall_id] }, `${key}-apply`);
   };
@@ -62,7 +63,7 @@ function creator(server) {
 /** Give a server without firewalls a new one, which starts from its own rules.
  * @param {Values} server @param {Values[]} firewalls all of the customer's */
 export function firstFirewallDialog(server, firewalls) {
-  const values = { name: freeName(server, firewalls) }, create = creator(server);
+  const values = { name: freeName(server, firewalls) }, create = firewallCreator(server);
   const rows = draftOf(server.allow.length ? server.allow : [server.os === "windows" ? PRESETS.RDP : PRESETS.SSH]);
   inboundDialog(`Create a firewall for ${titleOf(server)}`, {
     button: "Create and apply",
@@ -73,20 +74,23 @@ export function firstFirewallDialog(server, firewalls) {
   });
 }
 
-/** It only ever adds a rule, and to a shared firewall only if the customer chooses that.
+/** It only ever adds a rule, and to a shared firewall only if the customer chooses that. `place` says where the rule
+ * goes: a firewall's id, `NEW` for a new firewall, or "" for the server's own rules.
  * @param {Values} server @param {Values[]} firewalls all of the customer's @param {boolean} isBehindNat its IPv4 */
 export function openPortDialog(server, firewalls, isBehindNat) {
   if (!server.inbound.public) return forwardPortDialog(server);
   const natNote = isBehindNat && quiet("Its own IPv4 address is behind NAT. To be reached there, forward the port.");
   if (server.inbound.open.includes("all")) return allOpenDialog(server, firewalls, natNote);
-  const name = freeName(server, firewalls), places = placesFor(server, firewalls, name), create = creator(server);
+  const name = freeName(server, firewalls),
+    places = placesFor(server, firewalls, name),
+    create = firewallCreator(server);
   const values = { protocol: "tcp", ports: "", sources: "", description: "", place: places[0]?.value ?? "" };
   function body() {
     if (!values.ports.trim()) return null;
     const { allow } = latest(server);
     /** @param {Rule} wanted */
-    const isOpen = ({ rule }) => !allow.length || allow.some((/** @type {string} */ one) => covers(one, rule));
-    const rules = rulesOf([values]).filter((one) => !isOpen(one));
+    const isOpen = ({ rule }) => !allow.length || allow.some((/** @type {string} */ allowed) => covers(allowed, rule));
+    const rules = rulesOf([values]).filter((wanted) => !isOpen(wanted));
     if (!rules.length) throw new Error("That port is open already.");
     return { rules, allow: [...allow, ...textsOf(rules)], place: values.place };
   }
@@ -108,7 +112,7 @@ export function openPortDialog(server, firewalls, isBehindNat) {
     submit({ rules, allow, place }, key) {
       if (place === NEW) return create({ name, rules }, key);
       if (!place) return changeInstance(server, { allow }, key);
-      return ask(firewallPath({ firewall_id: place }), { method: "PATCH", body: { add_rules: rules }, key });
+      return callApi(firewallPath({ firewall_id: place }), { method: "PATCH", body: { add_rules: rules }, key });
     },
   });
 }
@@ -131,7 +135,7 @@ function placesFor(server, firewalls, newName) {
 
 /** @param {Values} values @param {string} placeholder */
 const portFields = (values, placeholder) =>
-  fields(field("Port", values, "ports", { placeholder }), choice("Protocol", values, "protocol", PROTOCOLS));
+  fieldRow(field("Port", values, "ports", { placeholder }), choice("Protocol", values, "protocol", PROTOCOLS));
 
 /** A first rule would close all other ports, so none is added.
  * @param {Values} server @param {Values[]} firewalls @param {any} natNote */

@@ -1,19 +1,19 @@
 // @ts-check
 /** A new system on a server's disk: from an image, an installer's ISO or a backup. */
-import { ask } from "../api.js";
+import { callApi } from "../api.js";
 import { checkbox, choice, field, fold } from "../dialog.js";
 import { h } from "../dom.js";
-import { confirmField, isConfirmed, OPERATOR, pathOf, snapshotLoss, wording } from "../instance_dialog.js";
+import { confirmField, instancePath, isConfirmed, OPERATOR, snapshotLoss, wording } from "../instance_dialog.js";
 import { installerFields, platformFold } from "../instance_system.js";
 import { quiet } from "../lists.js";
 import { systemBody } from "../system_request.js";
 import { size } from "../words.js";
 import { chargeDialog, quotePath } from "./charges.js";
-import { loaded, panel, tiles } from "../parts.js";
+import { panel, tiles, whenLoaded } from "../parts.js";
 import { passwordFields } from "./password_fields.js";
-import { action, hindrance, nameOf, readImagesAndBackups, whyNot } from "./server_facts.js";
+import { buttonUnless, nameOf, readImagesAndBackups, unavailableNotice, whyDisksUnchangeable } from "./server_facts.js";
 import { addKeyDialog, readKeys } from "./ssh_keys.js";
-import { isUnsold, titleOf } from "./systems.js";
+import { needsUnsoldLicence, titleOf } from "./systems.js";
 
 /** @typedef {import("./server_facts.js").Server} Server */
 /** @typedef {import("./server_facts.js").Image} Image */
@@ -23,26 +23,26 @@ let values = {};
 
 /** @param {Server} server */
 export function reinstallTab(server) {
-  const why = hindrance(server, OPERATOR) || protectionOf(server);
+  const why = whyDisksUnchangeable(server, OPERATOR) || whyProtected(server);
   if (values.id !== server.instance_id) {
     values = { id: server.instance_id, image: server.system_image, keys: {}, password: "" };
   }
   return panel(
     "Reinstall",
     { lead: "This erases the server's disk and installs a fresh system. It keeps its IP addresses and other disks." },
-    whyNot(why) || loaded(readImagesAndBackups(), (images) => form(server, images)),
+    unavailableNotice(why) || whenLoaded(readImagesAndBackups(), (images) => form(server, images)),
   );
 }
 
 /** Why its disk must not be replaced, or "". @param {Server} server */
-function protectionOf(server) {
+function whyProtected(server) {
   if (server.protected) return wording.protection;
   return server.delete_protection ? "To replace its disk, first turn off its delete protection under “Delete”." : "";
 }
 
 /** Why an image does not fit a server, or "". @param {Server} server @param {Image} image */
-function misfit(server, image) {
-  if (isUnsold(server, image)) return "Order its licence in the client area first";
+function whyUnfit(server, image) {
+  if (needsUnsoldLicence(server, image)) return "Order its licence in the client area first";
   return image.format !== "iso" && image.disk_bytes > server.disk_bytes
     ? `Needs a disk of ${size(image.disk_bytes)}`
     : "";
@@ -54,19 +54,19 @@ function form(server, images) {
     .sort((a, b) => Number(a.format === "iso") - Number(b.format === "iso"));
   // Its own are in its tab Backups.
   const backups = images.filter(({ backup_of }) => backup_of && backup_of !== server.instance_id);
-  const chosen = [...systems, ...backups].find((image) => image.name === values.image && !misfit(server, image));
+  const chosen = [...systems, ...backups].find((image) => image.name === values.image && !whyUnfit(server, image));
   /** @param {Image} image */
   const tile = (image) => ({
     value: image.name,
     name: titleOf(image),
     detail: [image.format === "iso" && "ISO", image.licences.length && "With a licence"].filter(Boolean).join(" · "),
-    refusal: misfit(server, image),
+    whyDisabled: whyUnfit(server, image),
   });
   /** @param {Image} backup */
   const option = (backup) => ({
     value: backup.name,
     text: titleOf(backup),
-    disabled: Boolean(misfit(server, backup)),
+    disabled: Boolean(whyUnfit(server, backup)),
   });
   const other = { value: chosen?.backup_of ? "" : values.image, text: "None" };
   return [
@@ -80,7 +80,8 @@ function form(server, images) {
       "div",
       { key: "send" },
       chosen &&
-        (whyNot(lockout(server, chosen)) || action("Reinstall…", "", () => reinstallDialog(server, chosen), "main")),
+        (unavailableNotice(whyLockedOut(server, chosen)) ||
+          buttonUnless("Reinstall…", "", () => reinstallDialog(server, chosen), "main")),
     ),
   ];
 }
@@ -98,7 +99,7 @@ const usesPassword = (server, image) => needsLogin(image) && loginOf(server) ===
 const loginOf = (server) => values.login ?? (server.ssh_password && !server.has_ssh_keys ? "password" : "keys");
 
 /** What is missing to log in to the new system, or "". @param {Server} server @param {Image} image */
-function lockout(server, image) {
+function whyLockedOut(server, image) {
   if (usesPassword(server, image)) {
     return [...values.password].length < 8 ? "To reinstall, enter a new password of at least 8 characters." : "";
   }
@@ -135,7 +136,7 @@ function systemFields(server, image) {
         "div",
         { class: "actions" },
         keys.map(({ name }) => checkbox(name, values.keys, `key ${name}`)),
-        action("Add an SSH key…", "", () => addKeyDialog(({ name }) => values.keys[`key ${name}`] = true)),
+        buttonUnless("Add an SSH key…", "", () => addKeyDialog(({ name }) => values.keys[`key ${name}`] = true)),
       ),
     ),
     fold("Hostname", field("Full hostname", values, "hostname", { placeholder: server.hostname || server.name })),
@@ -192,24 +193,18 @@ export function rebuildDialog(server, { verb, loss, content, body, done }) {
     button: verb,
     isUsuallyFree: true,
     content: () => [
-      h(
-        "p",
-        null,
-        h("b", null, loss()),
-        snapshotLoss(server),
-        " It keeps its IP addresses, and restarts if it runs.",
-      ),
+      h("p", null, h("b", null, loss()), snapshotLoss(server), " It keeps its IP addresses, and restarts if it runs."),
       server.host_away_since && h("p", null, h("b", null, wording.offline)),
-      protectionOf(server)
-        ? h("p", { role: "alert" }, protectionOf(server))
+      whyProtected(server)
+        ? h("p", { role: "alert" }, whyProtected(server))
         : [content?.(), confirmField(server, typed)],
     ],
     quote() {
       const { image, isos, volumes } = body();
-      return quotePath(`${pathOf(server)}/quote`, { image, isos, rebuild: true, restore_volumes: volumes });
+      return quotePath(`${instancePath(server)}/quote`, { image, isos, rebuild: true, restore_volumes: volumes });
     },
-    isReady: () => !protectionOf(server) && isConfirmed(server, typed),
+    isReady: () => !whyProtected(server) && isConfirmed(server, typed),
     destroys: () => true,
-    submit: (key) => ask(`${pathOf(server)}/rebuild`, { method: "POST", body: body(), key }).then(done),
+    submit: (key) => callApi(`${instancePath(server)}/rebuild`, { method: "POST", body: body(), key }).then(done),
   });
 }

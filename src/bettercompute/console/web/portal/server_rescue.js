@@ -1,20 +1,28 @@
 // @ts-check
 /** The ways back into a server: a new password, a rescue system and ISO files, and the firmware that they boot with. */
-import { ask } from "../api.js";
+import { callApi } from "../api.js";
 import { choice, field, fold } from "../dialog.js";
 import { h } from "../dom.js";
-import { actDialog, BUYER, OPERATOR, pathOf } from "../instance_dialog.js";
+import { actionDialog, instancePath, OPERATOR, SELF_SERVICE } from "../instance_dialog.js";
 import { driverHint, drivesView, imageOption, insertDialog } from "../instance_media.js";
 import { passwordDialog, showBootPassword } from "../instance_password.js";
 import { platformDialog } from "../instance_platform.js";
 import { quiet } from "../lists.js";
 import { chargeDialog, quotePath } from "./charges.js";
 import { keyProblem } from "./key_files.js";
-import { loaded, panel, setting } from "../parts.js";
-import { action, hindrance, imageNamed, imageTitle, nameOf, readImages, whyNot } from "./server_facts.js";
+import { panel, settingRow, whenLoaded } from "../parts.js";
+import {
+  buttonUnless,
+  imageNamed,
+  imageTitle,
+  nameOf,
+  readImages,
+  unavailableNotice,
+  whyDisksUnchangeable,
+} from "./server_facts.js";
 import { mountHint } from "./server_login.js";
 import { readKeys } from "./ssh_keys.js";
-import { isUnsold } from "./systems.js";
+import { needsUnsoldLicence } from "./systems.js";
 
 /** @typedef {import("./server_facts.js").Server} Server */
 /** @typedef {import("./server_facts.js").Image} Image */
@@ -24,7 +32,7 @@ const PASTED = "/";
 
 /** @param {Server} server */
 export function rescueTab(server) {
-  const why = hindrance(server, OPERATOR, { duringBackup: true }), isWindows = server.os === "windows";
+  const why = whyDisksUnchangeable(server, OPERATOR, { duringBackup: true }), isWindows = server.os === "windows";
   const platform = [
     `Secure Boot is ${server.secure_boot ? "on" : "off"}.`,
     server.tpm ? "It has a TPM 2.0." : "It has no TPM.",
@@ -32,31 +40,31 @@ export function rescueTab(server) {
     `Its clock is in ${server.timezone || "UTC"}.`,
   ];
   return [
-    whyNot(why),
+    unavailableNotice(why),
     panel(
       "Regain access",
       {},
-      setting(
+      settingRow(
         "Password",
         `Get a new password for ${isWindows ? "Administrator" : "root"}, to log in on the console.`,
-        action("Reset the password…", why, () => passwordDialog(server)),
+        buttonUnless("Reset the password…", why, () => passwordDialog(server)),
       ),
-      setting(
+      settingRow(
         "Rescue system",
         server.rescue_image
           ? `The server runs ${imageTitle(server.rescue_image)}. End the rescue mode to boot from its own disk again.`
           : "Boot a fresh system with this server's disks attached, to repair one that does not start.",
         !server.rescue_image &&
-          action("Boot a rescue system…", hindrance(server, OPERATOR), () => rescueDialog(server)),
+          buttonUnless("Boot a rescue system…", whyDisksUnchangeable(server, OPERATOR), () => rescueDialog(server)),
       ),
       server.rescue_image && mountHint(),
     ),
     isoPanel(server, why),
     panel("Firmware and devices", {
       lead: platform.filter(Boolean).join(" "),
-      actions: action(
+      actions: buttonUnless(
         "Change the firmware…",
-        hindrance(server, BUYER, { duringBackup: true }),
+        whyDisksUnchangeable(server, SELF_SERVICE, { duringBackup: true }),
         () => platformDialog(server, { withProfile: false }),
       ),
     }),
@@ -70,11 +78,11 @@ function isoPanel(server, why) {
     "ISO files",
     {
       lead: "Insert an installer or a tool as a CD, and boot from it.",
-      actions: !hasDrives && isOffered && action("Insert an ISO…", why, () => insertDialog(server)),
+      actions: !hasDrives && isOffered && buttonUnless("Insert an ISO…", why, () => insertDialog(server)),
     },
     hasDrives
       ? [drivesView(server), driverHint(server)]
-      : loaded(readImages(), () => quiet(isOffered ? "No ISO is inserted." : "No ISO files are available.")),
+      : whenLoaded(readImages(), () => quiet(isOffered ? "No ISO is inserted." : "No ISO files are available.")),
   );
 }
 
@@ -84,12 +92,9 @@ function rescueDialog(server) {
   /** Its own image would bring a second disk with the same file system ids. @param {Image[]} images */
   function systems(images) {
     const own = [server.image, server.system_image].map((name) => imageNamed(name)?.sha256);
-    const usable = images.filter((image) => !isUnsold(server, image)).filter((
+    const usable = images.filter((image) => !needsUnsoldLicence(server, image)).filter((
       { sha256, format, backup_of, os, cloud_init },
-    ) =>
-      !backup_of && !["iso", "ramdisk"].includes(format) && cloud_init && os !== "windows" &&
-      !own.includes(sha256)
-    );
+    ) => !backup_of && !["iso", "ramdisk"].includes(format) && cloud_init && os !== "windows" && !own.includes(sha256));
     values.image ||= (usable.find(({ licences }) => !licences.length) ?? usable[0])?.name ?? "";
     if (!usable.length) return quiet("No rescue system is available for this server.");
     return choice("Rescue system", values, "image", usable.map(imageOption));
@@ -122,18 +127,19 @@ function rescueDialog(server) {
         h("b", null, "The server restarts"),
         " into a fresh system, with a new password and the SSH key that you choose. Its own disks are attached unchanged.",
       ),
-      loaded(readImages(), systems),
+      whenLoaded(readImages(), systems),
       keyFields(),
       fold("How to mount the disk", mountHint()),
     ],
-    quote: () => values.image && quotePath(`${pathOf(server)}/quote`, { rescue_image: values.image }),
-    submit: (key) => ask(`${pathOf(server)}/rescue`, { method: "POST", body: body(), key }).then(showBootPassword),
+    quote: () => values.image && quotePath(`${instancePath(server)}/quote`, { rescue_image: values.image }),
+    submit: (key) =>
+      callApi(`${instancePath(server)}/rescue`, { method: "POST", body: body(), key }).then(showBootPassword),
   });
 }
 
 /** @param {Server} server */
 export const endRescueDialog = (server) =>
-  actDialog(server, "rescue", {
+  actionDialog(server, "rescue", {
     title: `End the rescue mode of ${nameOf(server)}`,
     button: "End rescue mode",
     content: () => h("p", null, "The server restarts from its own disk. The rescue system is discarded."),

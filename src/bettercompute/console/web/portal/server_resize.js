@@ -1,16 +1,24 @@
 // @ts-check
 /** Another plan for a server, chosen by what the server would then cost in all. */
-import { ask } from "../api.js";
+import { callApi } from "../api.js";
 import { checkbox } from "../dialog.js";
 import { h } from "../dom.js";
-import { asked, hasSelfService, want } from "../frame.js";
-import { pathOf } from "../instance_dialog.js";
+import { hasSelfService, setUrlParams, urlParam } from "../frame.js";
+import { instancePath } from "../instance_dialog.js";
 import { quiet } from "../lists.js";
 import { money, sizeOf, trafficOf } from "../money.js";
 import { counted, size } from "../words.js";
 import { chargeDialog, quotePath, quoteView, readQuote } from "./charges.js";
-import { loaded, panel, tiles } from "../parts.js";
-import { action, hindrance, nameOf, PAYER, readPlans, supportLink, whyNot } from "./server_facts.js";
+import { panel, tiles, whenLoaded } from "../parts.js";
+import {
+  buttonUnless,
+  nameOf,
+  readPlans,
+  RIGHT_TO_CHANGE_PRICE,
+  supportLink,
+  unavailableNotice,
+  whyDisksUnchangeable,
+} from "./server_facts.js";
 import { volumesPanel } from "./server_volumes.js";
 
 /** @typedef {import("./server_facts.js").Server} Server */
@@ -18,13 +26,13 @@ import { volumesPanel } from "./server_volumes.js";
 
 /** @param {Server} server */
 export function resizeTab(server) {
-  const why = hindrance(server, PAYER, { duringBackup: true });
+  const why = whyDisksUnchangeable(server, RIGHT_TO_CHANGE_PRICE, { duringBackup: true });
   return [
     panel(
       "Plan",
       { lead: `It now has ${sizeOf({ ...server, gpus: server.device_ids.length })}.` },
-      whyNot(why, "To upgrade or downgrade"),
-      hasSelfService() && !why && loaded(readPlans(), (plans) => chooser(server, plans)),
+      unavailableNotice(why, "To upgrade or downgrade"),
+      hasSelfService() && !why && whenLoaded(readPlans(), (plans) => chooser(server, plans)),
     ),
     volumesPanel(server),
   ];
@@ -54,14 +62,15 @@ const growsDisk = (server, plan) => plan.disk_bytes > server.disk_bytes && !serv
 /** @param {Server} server @param {Plan} plan */
 const canKeepDisk = (server, plan) => growsDisk(server, plan) && plan.name !== server.plan;
 
-/** Leaving a backup plan deletes its backups. @param {Server} server @param {Plan} plan */
+/** Leaving a backup plan deletes its backups. Bought backups survive if the new plan offers them too, and included
+ * ones on an upgrade to a plan that includes some. @param {Server} server @param {Plan} plan */
 const losesBackups = (server, plan) =>
   Boolean(server.backup_plan) && server.backup_plan !== plan.backup_plan &&
   !(server.backups ? plan.optional_backup_plan : plan.backup_plan && isUpgrade(server, plan));
 
 /** @param {Server} server @param {Plan} plan */
-const quoteOf = (server, plan) =>
-  quotePath(`${pathOf(server)}/quote`, { plan: plan.name, ...endsBackups(server, plan) && { backups: false } });
+const quotePathOf = (server, plan) =>
+  quotePath(`${instancePath(server)}/quote`, { plan: plan.name, ...endsBackups(server, plan) && { backups: false } });
 
 /** @param {Server} server @param {Plan[]} all */
 function chooser(server, all) {
@@ -71,7 +80,7 @@ function chooser(server, all) {
   /** @param {Plan} plan */
   const isCurrent = (plan) => plan === present && plan.version === server.plan_version;
   /** @param {Plan} plan */
-  const refusalOf = (plan) =>
+  const whyDisabled = (plan) =>
     isCurrent(plan) && !growsDisk(server, plan)
       ? "Current plan"
       : plan.disk_bytes < server.disk_bytes && !(server.boot_volume || server.disk_beyond_plan_bytes)
@@ -79,7 +88,9 @@ function chooser(server, all) {
       : "";
   /** @param {Plan} plan */
   function tile(plan) {
-    const path = isCurrent(plan) ? quotePath(`${pathOf(server)}/quote`) : !refusalOf(plan) && quoteOf(server, plan);
+    const path = isCurrent(plan)
+      ? quotePath(`${instancePath(server)}/quote`)
+      : !whyDisabled(plan) && quotePathOf(server, plan);
     const quote = path && readQuote(path).quote;
     const lines = [counted(plan.vcpus, "vCPU"), `${size(plan.memory_bytes)} memory`, `${size(plan.disk_bytes)} disk`];
     return {
@@ -88,19 +99,20 @@ function chooser(server, all) {
       about: plan.description,
       detail: [...lines, `${trafficOf(plan)} traffic`].map((line) => h("div", null, line)),
       price: quote && `${money(quote.monthly, quote.currency)} a month`,
-      refusal: refusalOf(plan),
+      whyDisabled: whyDisabled(plan),
     };
   }
-  const chosen = plans.find((plan) => plan.name === asked("plan") && !refusalOf(plan));
+  const chosen = plans.find((plan) => plan.name === urlParam("plan") && !whyDisabled(plan));
   return [
-    plans.length > 0 && tiles("Plan", { plan: chosen?.name }, "plan", plans.map(tile), (plan) => want({ plan })),
-    plans.every(refusalOf)
+    plans.length > 0 &&
+    tiles("Plan", { plan: chosen?.name }, "plan", plans.map(tile), (plan) => setUrlParams({ plan })),
+    plans.every(whyDisabled)
       ? quiet("No other plan fits this server. If you need one, ", supportLink(), ".")
       : quiet("Each price is the server's total, with its IP addresses, volumes, backups and licences."),
     chosen && h(
       "div",
       { key: "chosen", class: "halves" },
-      quoteView(readQuote(quoteOf(server, chosen))),
+      quoteView(readQuote(quotePathOf(server, chosen))),
       h(
         "div",
         { class: "part" },
@@ -109,7 +121,7 @@ function chooser(server, all) {
         h(
           "div",
           null,
-          action(`Change to ${chosen.title || chosen.name}…`, "", () => changeDialog(server, chosen), "main"),
+          buttonUnless(`Change to ${chosen.title || chosen.name}…`, "", () => changeDialog(server, chosen), "main"),
         ),
       ),
     ),
@@ -119,15 +131,14 @@ function chooser(server, all) {
 /** @param {Server} server @param {Plan} plan */
 function effects(server, plan, keepsDisk = false) {
   const grows = growsDisk(server, plan) && !keepsDisk;
-  const isLive = readQuote(quoteOf(server, plan)).quote?.grows_without_restart;
+  const isLive = readQuote(quotePathOf(server, plan)).quote?.grows_without_restart;
   const restarts = grows && !isLive || ["vcpus", "memory_bytes"].some((name) => plan[name] !== server[name]);
   const isOff = ["stopped", "off"].includes(server.state);
   const lines = [
     isOff ? "The server stays off." : restarts ? h("b", null, "The server restarts.") : "The server keeps running.",
     "It keeps its data and IP addresses.",
     keepsDisk && `Its disk stays at ${size(server.disk_bytes)}. Choose this plan again to grow it.`,
-    grows &&
-    `Its disk grows to ${size(plan.disk_bytes)}, so there is no way back to a plan with a smaller one.`,
+    grows && `Its disk grows to ${size(plan.disk_bytes)}, so there is no way back to a plan with a smaller one.`,
     grows && (server.from_iso || !(isOff || restarts)) && "Extend the partition in the system afterwards.",
     losesBackups(server, plan) && h("b", null, "Its existing automatic backups are deleted."),
     losesBackups(server, plan) && !plan.backup_plan && "It is no longer backed up automatically.",
@@ -148,8 +159,8 @@ function changeDialog(server, plan) {
       checkbox("Keep the disk, so that you can go back to a smaller plan", values, "keep_disk"),
       effects(server, plan, values.keep_disk),
     ],
-    quote: () => quoteOf(server, plan),
+    quote: () => quotePathOf(server, plan),
     destroys: () => delete_backups,
-    submit: (key) => ask(pathOf(server), { method: "PATCH", body: { ...body, ...values }, key }),
+    submit: (key) => callApi(instancePath(server), { method: "PATCH", body: { ...body, ...values }, key }),
   });
 }

@@ -1,16 +1,24 @@
 // @ts-check
 /** A server's snapshots. */
-import { ask } from "../api.js";
+import { callApi } from "../api.js";
 import { field, formDialog } from "../dialog.js";
 import { h } from "../dom.js";
-import { actDialog, BUYER, DELETER, filled, OPERATOR, pathOf, protection } from "../instance_dialog.js";
+import {
+  actionDialog,
+  instancePath,
+  nonEmpty,
+  OPERATOR,
+  protectionAlert,
+  RIGHT_TO_DELETE,
+  SELF_SERVICE,
+} from "../instance_dialog.js";
 import { quiet, table } from "../lists.js";
 import { nameFrom, nameHint } from "../names.js";
 import { counted, dayAndTime, size } from "../words.js";
-import { lacks, notIncluded } from "./account.js";
+import { hasZeroQuota, notIncludedHint } from "./account.js";
 import { chargeDialog, quotePath } from "./charges.js";
 import { badge, panel } from "../parts.js";
-import { action, hindrance, nameOf } from "./server_facts.js";
+import { buttonUnless, nameOf, whyDisksUnchangeable } from "./server_facts.js";
 
 /** @typedef {import("./server_facts.js").Server} Server */
 
@@ -21,14 +29,14 @@ const BUSY = { taking: "Being taken", reverting: "Being restored", removing: "Be
 /** @param {Server} server */
 export function snapshotsPanel(server) {
   const { snapshots, included_snapshots: included } = server,
-    why = hindrance(server, BUYER),
+    why = whyDisksUnchangeable(server, SELF_SERVICE),
     isFull = snapshots.length >= SNAPSHOTS_MAX;
   return panel(
     "Snapshots",
     {
       lead: `A quick way back before a risky change. A server can have ${SNAPSHOTS_MAX}, and they are lost with it.`,
-      actions: !isFull && (snapshots.length < included || !lacks("snapshots")) &&
-        action("Take a snapshot…", why, () => takeDialog(server)),
+      actions: !isFull && (snapshots.length < included || !hasZeroQuota("snapshots")) &&
+        buttonUnless("Take a snapshot…", why, () => takeDialog(server)),
     },
     snapshots.length === 0 ? quiet("No snapshots yet.") : table(snapshots, "name", {
       Name: (
@@ -36,16 +44,20 @@ export function snapshotsPanel(server) {
       ) => [h("span", { class: "anywhere" }, name, " "), BUSY[state] && badge("busy", BUSY[state])],
       Taken: ({ taken_at }) => dayAndTime(taken_at),
       Size: ({ size_bytes }) => size(size_bytes),
-      "": (one) =>
+      "": (snapshot) =>
         h(
           "div",
           { class: "acts" },
-          one.state === "taken" && action("Revert…", hindrance(server, OPERATOR), () => revertDialog(server, one)),
-          one.state !== "removing" &&
-            action("Delete…", hindrance(server, DELETER), () => deleteDialog(server, one.name)),
+          snapshot.state === "taken" &&
+            buttonUnless("Revert…", whyDisksUnchangeable(server, OPERATOR), () => revertDialog(server, snapshot)),
+          snapshot.state !== "removing" &&
+            buttonUnless("Delete…", whyDisksUnchangeable(server, RIGHT_TO_DELETE), () =>
+              deleteDialog(server, snapshot.name)),
         ),
     }),
-    included ? quiet(`Your order includes ${counted(included, "snapshot")}.`) : notIncluded("snapshots", "snapshots"),
+    included
+      ? quiet(`Your order includes ${counted(included, "snapshot")}.`)
+      : notIncludedHint("snapshots", "snapshots"),
   );
 }
 
@@ -63,17 +75,17 @@ function takeDialog(server) {
       field("Name", values, "name", { maxlength: 63, placeholder: "Optional, e.g. before-upgrade" }),
       nameHint(values.name, name()),
     ],
-    quote: () => quotePath(`${pathOf(server)}/quote`, { snapshot: true }),
+    quote: () => quotePath(`${instancePath(server)}/quote`, { snapshot: true }),
     submit(key) {
-      const body = filled({ name: name() });
-      return ask(`${pathOf(server)}/snapshots`, { method: "POST", body, key });
+      const body = nonEmpty({ name: name() });
+      return callApi(`${instancePath(server)}/snapshots`, { method: "POST", body, key });
     },
   });
 }
 
 /** @param {Server} server @param {{name: string, taken_at: string}} snapshot */
 const revertDialog = (server, { name, taken_at }) =>
-  actDialog(server, "revert", {
+  actionDialog(server, "revert", {
     title: `Revert ${nameOf(server)} to ${name}`,
     button: "Revert",
     content: () => [
@@ -83,7 +95,7 @@ const revertDialog = (server, { name, taken_at }) =>
         h("b", null, `What was written to its disks since ${dayAndTime(taken_at)} is lost.`),
         " A running server restarts.",
       ),
-      protection(server),
+      protectionAlert(server),
     ],
     body: () => ({ snapshot: name }),
     isReady: () => !server.protected,
@@ -96,5 +108,5 @@ const deleteDialog = (server, name) =>
     button: "Delete",
     content: () => h("p", null, "The disks stay as they are now, and cannot be reverted to it afterwards."),
     destroys: () => true,
-    submit: () => ask(`${pathOf(server)}/snapshots/${encodeURIComponent(name)}`, { method: "DELETE" }),
+    submit: () => callApi(`${instancePath(server)}/snapshots/${encodeURIComponent(name)}`, { method: "DELETE" }),
   });

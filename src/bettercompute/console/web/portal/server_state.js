@@ -1,7 +1,7 @@
 // @ts-check
 /** A server's state in a customer's words. It is green only if the server works and can be reached. */
 import { h } from "../dom.js";
-import { isGone, isMoving } from "../instance_dialog.js";
+import { isGone, isMigrating } from "../instance_dialog.js";
 import { badge } from "../parts.js";
 
 /** @typedef {import("../instance_dialog.js").Detail} Server */
@@ -36,7 +36,7 @@ function mainState(server) {
   if (!isGone(server) && state !== "lost") {
     if (server.suspended) return ["warn", "Suspended"];
     if (server.host_away_since) return ["warn", "Host offline"];
-    if (isMoving(server)) return ["busy", "Migrating"];
+    if (isMigrating(server)) return ["busy", "Migrating"];
     if (["running", "failed"].includes(state) && HALTS[reason]) return HALTS[reason];
     if (state !== "failed" && server.rebuilding) {
       return ["busy", server.image === server.system_image ? "Reinstalling" : "Restoring"];
@@ -53,7 +53,8 @@ export const NULL_ROUTED = ["bad", "Null-routed"];
 export function statesOf(server) {
   const main = mainState(server), { blocks, pending_change } = server;
   if (isGone(server)) return [main];
-  const states = !blocks.length ? [main] : main[0] === "good" ? [NULL_ROUTED] : [main, NULL_ROUTED];
+  const isGreen = main[0] === "good";
+  const states = !blocks.length ? [main] : isGreen ? [NULL_ROUTED] : [main, NULL_ROUTED];
   if (pending_change) {
     states.push(pending_change.state === "blocked" ? ["warn", "Change delayed"] : ["busy", "Change pending"]);
   }
@@ -61,7 +62,7 @@ export function statesOf(server) {
 }
 
 /** @param {State[]} states */
-const badges = (states) => h("span", { class: "badges" }, states.map((one) => badge(...one)));
+const badges = (states) => h("span", { class: "badges" }, states.map((state) => badge(...state)));
 
 /** @param {Server} server */
 export const stateBadges = (server) => badges(statesOf(server));

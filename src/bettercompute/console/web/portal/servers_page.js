@@ -1,14 +1,14 @@
 // @ts-check
-/** The customer's servers, with a search and a filter by label. The address keeps both. */
+/** The customer's servers, with a search and a filter by label. The URL keeps both. */
 import { h } from "../dom.js";
-import { address, asked, base, draw, frame, hasSelfService, refusal, want } from "../frame.js";
+import { base, draw, frame, hasSelfService, isAllowed, setUrlParams, urlParam, urlWith } from "../frame.js";
 import { icon } from "../icons.js";
-import { BUYER, ownLabels } from "../instance_dialog.js";
-import { readAll, table } from "../lists.js";
+import { SELF_SERVICE, userLabels } from "../instance_dialog.js";
+import { readAllPages, table } from "../lists.js";
 import { counted, number, size } from "../words.js";
 import { ordersInShop } from "./account.js";
 import { brand } from "./brand.js";
-import { emptyState, inlineCopy, loaded, pageHead, panel } from "../parts.js";
+import { emptyState, inlineCopy, pageHead, panel, whenLoaded } from "../parts.js";
 import { planTitle } from "./server_facts.js";
 import { mainAddress } from "./server_login.js";
 import { stateBadges, statesOf } from "./server_state.js";
@@ -22,20 +22,20 @@ const ROWS_STEP = 200, ROW_LABELS_MAX = 3;
 let every_ms = FEW_EVERY_MS, rowsMax = ROWS_STEP;
 
 export function serversPage() {
-  const servers = readAll("/v1/instances", every_ms);
-  const images = readAll("/v1/images?kind=all&backups=false", IMAGES_EVERY_MS);
+  const servers = readAllPages("/v1/instances", every_ms);
+  const images = readAllPages("/v1/images?kind=all&backups=false", IMAGES_EVERY_MS);
   const count = servers.value?.length ?? 0;
   every_ms = count > FEW ? MANY_EVERY_MS : FEW_EVERY_MS;
   const titles = new Map(images.value?.map(({ name, title }) => [name, title]));
   return [
     pageHead("Servers", { actions: count > 0 && createButton("Create a server") }),
-    loaded(servers, (all) => count ? listView(all, titles) : panel("", {}, nothingYet())),
+    whenLoaded(servers, (all) => count ? listView(all, titles) : panel("", {}, nothingYet())),
   ];
 }
 
 /** @param {string} text */
 const createButton = (text) =>
-  !refusal(BUYER) && !ordersInShop() && !isAtLimit() &&
+  isAllowed(SELF_SERVICE) && !ordersInShop() && !isAtLimit() &&
   h("a", { class: "button main", href: `${base}create` }, icon("plus"), text);
 
 function nothingYet() {
@@ -54,11 +54,10 @@ function nothingYet() {
 function listView(servers, titles) {
   const systemOf = (/** @type {any} */ server) =>
     titleOf({ name: server.system_image ?? "", title: titles.get(server.system_image) });
-  const words = asked("find").toLowerCase().split(/\s+/), label = asked("label");
-  const found = servers
-    .filter((server) => !label || labelsOf(server).includes(label))
+  const words = urlParam("find").toLowerCase().split(/\s+/), label = urlParam("label");
+  const found = servers.filter((server) => !label || labelsOf(server).includes(label))
     .filter((server) => {
-      const text = [...searched(server), systemOf(server)].join(" ").toLowerCase();
+      const text = [...searchableTexts(server), systemOf(server)].join(" ").toLowerCase();
       return words.every((word) => text.includes(word));
     })
     .reverse();
@@ -75,7 +74,7 @@ function listView(servers, titles) {
 }
 
 /** @param {any} server @returns {string[]} */
-const searched = (server) => [
+const searchableTexts = (server) => [
   server.title,
   server.name,
   server.hostname,
@@ -84,18 +83,19 @@ const searched = (server) => [
   planTitle(server.plan),
   ...statesOf(server).map(([, text]) => text),
   ...server.addresses,
-  ...[...server.floating_addresses, ...server.private_networks].map((one) => one.address),
+  ...[...server.floating_addresses, ...server.private_networks].map((entry) => entry.address),
   ...labelsOf(server),
 ];
 
 /** @param {any} server */
-const labelsOf = (server) => ownLabels(server).map(([key, value]) => value ? `${key}=${value}` : key);
+const labelsOf = (server) => userLabels(server).map(([key, value]) => value ? `${key}=${value}` : key);
 
 /** @param {any[]} servers @param {number} foundCount */
 function filterBar(servers, foundCount) {
   // The chosen label stays a choice when its last server has lost it.
-  const labels = [...new Set([asked("label"), ...servers.flatMap(labelsOf)])].filter(Boolean).sort();
-  const setter = (/** @type {string} */ name) => (/** @type {any} */ event) => want({ [name]: event.target.value });
+  const labels = [...new Set([urlParam("label"), ...servers.flatMap(labelsOf)])].filter(Boolean).sort();
+  const setter = (/** @type {string} */ name) => (/** @type {any} */ event) =>
+    setUrlParams({ [name]: event.target.value });
   return h(
     "div",
     { key: "filters", class: "server-filters", role: "search" },
@@ -109,13 +109,13 @@ function filterBar(servers, foundCount) {
         placeholder: "Search by name, IP address or label",
         spellcheck: "false",
         autocomplete: "off",
-        value: asked("find"),
+        value: urlParam("find"),
         oninput: setter("find"),
       }),
     ),
     labels.length > 0 && h(
       "select",
-      { "aria-label": "Label", value: asked("label"), onchange: setter("label") },
+      { "aria-label": "Label", value: urlParam("label"), onchange: setter("label") },
       h("option", { value: "" }, "All labels"),
       labels.map((value) => h("option", { key: value, value }, value)),
     ),
@@ -153,6 +153,6 @@ const labelLinks = (labels) =>
   labels.length > 0 && h(
     "div",
     { class: "labels" },
-    labels.slice(0, ROW_LABELS_MAX).map((label) => h("a", { href: address({ label }), tabindex: -1 }, label)),
+    labels.slice(0, ROW_LABELS_MAX).map((label) => h("a", { href: urlWith({ label }), tabindex: -1 }, label)),
     labels.length > ROW_LABELS_MAX && h("span", null, `+${labels.length - ROW_LABELS_MAX}`),
   );

@@ -2,15 +2,15 @@
 /** What a customer sees without a session. Passwords are the shop's, so the way in leads there. */
 import { signedIn } from "../app.js";
 import { h } from "../dom.js";
-import { asked, base, frame, want } from "../frame.js";
-import { attempted, signIn, signOutTo } from "../sign_in.js";
+import { base, frame, setUrlParams, urlParam } from "../frame.js";
+import { signIn, signInState, signOutTo } from "../sign_in.js";
 import { brand, brandMark } from "./brand.js";
 import { notice } from "../parts.js";
 import { sentence } from "./sentence.js";
 
-const SIGNED_OUT = "signed-out";
+const SIGNED_OUT_PARAM = "signed-out";
 
-export const leave = () => signOutTo(`${base}?${SIGNED_OUT}=1`);
+export const leave = () => signOutTo(`${base}?${SIGNED_OUT_PARAM}=1`);
 
 /** @param {() => void} done called when somebody has signed in */
 export function signInPage(done) {
@@ -19,9 +19,9 @@ export function signInPage(done) {
   }
   // A session or a link is being checked, and a form would only flash.
   if (!frame.me && !signedIn.hasBegun) return box("Signing in…");
-  const { error } = attempted();
+  const { error } = signInState();
   return box(
-    frame.me ? "Your session has ended" : asked(SIGNED_OUT) ? "You are signed out" : "Sign in",
+    frame.me ? "Your session has ended" : urlParam(SIGNED_OUT_PARAM) ? "You are signed out" : "Sign in",
     h(
       "p",
       { class: "lead" },
@@ -51,7 +51,7 @@ function tokenForm(done) {
   async function onsubmit(event) {
     event.preventDefault();
     if (!await signIn(event.target.elements.token.value.trim())) return;
-    want({ [SIGNED_OUT]: "" });
+    setUrlParams({ [SIGNED_OUT_PARAM]: "" });
     done();
   }
   const input = h("input", { id: "token", type: "password", autocomplete: "current-password", required: true });
@@ -59,6 +59,6 @@ function tokenForm(done) {
     "form",
     { key: "token", onsubmit },
     h("label", null, "API token", input),
-    h("button", { class: !brand.shop_url && "main", disabled: attempted().busy }, "Sign in"),
+    h("button", { class: !brand.shop_url && "main", disabled: signInState().busy }, "Sign in"),
   );
 }

@@ -5,7 +5,7 @@ import { base, frame, hasSelfService } from "../frame.js";
 import { quiet } from "../lists.js";
 import { money } from "../money.js";
 import { account } from "./account.js";
-import { usage } from "../parts.js";
+import { usageBar } from "../parts.js";
 import { supportLink } from "./server_facts.js";
 
 const WARNING_SHARE = 0.8;
@@ -20,7 +20,7 @@ export function limitView({ amount, currency }) {
   return limit && h(
     "div",
     { class: "part" },
-    usage(
+    usageBar(
       "Spending limit",
       Number(limit) ? Math.max(Number(amount), 0) / Number(limit) : 1,
       `${money(amount, currency)} of ${money(limit, currency)}`,

@@ -1,30 +1,31 @@
 // @ts-check
 /** Spread groups in the account, in an order, and in a server's settings. */
-import { ask } from "../api.js";
+import { callApi } from "../api.js";
 import { formDialog } from "../dialog.js";
 import { h } from "../dom.js";
-import { customer, offer } from "../frame.js";
-import { readAll, table } from "../lists.js";
+import { buttonIfAllowed, signedInCustomer } from "../frame.js";
+import { readAllPages, table } from "../lists.js";
 import { addGroupDialog, groupChoice, joinGroupDialog, PURPOSE, readGroups, spreadText } from "../spread_groups.js";
-import { button, BUYER, rowButtons, titleOf } from "./networking.js";
-import { deleteWhenUnused, obstaclesIn, serverObstacle } from "./obstacles.js";
-import { emptyState, loaded, panel, setting } from "../parts.js";
-import { action, denial } from "./server_facts.js";
+import { actionButton, rowButtons, SELF_SERVICE, titleOf } from "./networking.js";
+import { deleteWhenUnused, findWhenLoaded, serverObstacle } from "./obstacles.js";
+import { emptyState, panel, settingRow, whenLoaded } from "../parts.js";
+import { buttonUnless, whyUnchangeable } from "./server_facts.js";
 
 /** @typedef {Record<string, any>} Values */
 
 /** @param {(group: any) => unknown} [onAdded] */
-const addButton = (onAdded) => offer("Add a spread group…", BUYER, () => addGroupDialog(customer(), onAdded));
+const addButton = (onAdded) =>
+  buttonIfAllowed("Add a spread group…", SELF_SERVICE, () => addGroupDialog(signedInCustomer(), onAdded));
 
 export const spreadTab = () =>
-  loaded(
-    readGroups(customer()),
+  whenLoaded(
+    readGroups(signedInCustomer()),
     (/** @type {Values[]} */ groups) =>
       groups.length
         ? panel(
           "Spread groups",
           { lead: PURPOSE, actions: addButton() },
-          loaded(readAll("/v1/instances"), (servers) => groupTable(groups, servers)),
+          whenLoaded(readAllPages("/v1/instances"), (servers) => groupTable(groups, servers)),
         )
         : panel("", {}, emptyState("server", "No spread groups yet", PURPOSE, addButton())),
   );
@@ -39,7 +40,8 @@ const groupTable = (groups, servers) =>
     Policy: ({ soft }) => soft ? "Soft" : "Strict",
     Servers: (group) => h("span", { class: "anywhere" }, membersOf(group, servers).map(titleOf).join(", ") || "None"),
     Status: (group) => h(group.spread ? "span" : "b", null, spreadText(group)),
-    "": (group) => rowButtons(button("Delete…", BUYER, () => deleteGroup(group, groups), { of: titleOf(group) })),
+    "": (group) =>
+      rowButtons(actionButton("Delete…", SELF_SERVICE, () => deleteGroup(group, groups), { subject: titleOf(group) })),
   });
 
 /** @param {Values} group @param {Values[]} groups */
@@ -49,16 +51,19 @@ function deleteGroup(group, groups) {
     serverObstacle(
       server,
       "is in it",
-      button("Change group…", BUYER, () => joinGroupDialog(server, groups), { of: titleOf(server), server }),
+      actionButton("Change group…", SELF_SERVICE, () => joinGroupDialog(server, groups), {
+        subject: titleOf(server),
+        server,
+      }),
     );
   deleteWhenUnused(
     titleOf(group),
-    () => obstaclesIn([readAll("/v1/instances")], (servers) => membersOf(group, servers).map(obstacle)),
+    () => findWhenLoaded([readAllPages("/v1/instances")], (servers) => membersOf(group, servers).map(obstacle)),
     () =>
       formDialog(`Delete ${titleOf(group)}`, {
         button: "Delete group",
         content: () => h("p", null, "No server is in this spread group."),
-        submit: () => ask(`/v1/spread-groups/${group.group_id}`, { method: "DELETE" }),
+        submit: () => callApi(`/v1/spread-groups/${group.group_id}`, { method: "DELETE" }),
       }),
   );
 }
@@ -73,11 +78,11 @@ export const spreadSection = ({ offer: { groups }, values }) => ({
 
 /** @param {import("./server_facts.js").Server} server */
 export function spreadSetting(server) {
-  /** @type {Record<string, any>[]} */ const groups = readGroups(customer()).value ?? [];
+  /** @type {Record<string, any>[]} */ const groups = readGroups(signedInCustomer()).value ?? [];
   const own = groups.find(({ name }) => name === server.spread_group);
-  return groups.length > 0 && setting(
+  return groups.length > 0 && settingRow(
     "Spread group",
     own ? `${own.title || own.name}. ${spreadText(own)}.` : PURPOSE,
-    action("Change group…", denial(server, BUYER), () => joinGroupDialog(server, groups)),
+    buttonUnless("Change group…", whyUnchangeable(server, SELF_SERVICE), () => joinGroupDialog(server, groups)),
   );
 }

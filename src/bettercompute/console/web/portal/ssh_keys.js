@@ -1,6 +1,6 @@
 // @ts-check
 /** Saved SSH keys: reading them, and the dialog that adds one. Only what looks like a public key leaves the page. */
-import { ask, read } from "../api.js";
+import { callApi, read } from "../api.js";
 import { copyable } from "../copy.js";
 import { field, fold, formDialog } from "../dialog.js";
 import { h } from "../dom.js";
@@ -20,7 +20,8 @@ export const readKeys = () => read("/v1/ssh-keys?limit=100", EVERY_MS);
 export function addKeyDialog(onSaved) {
   const values = { key: "", name: "" };
   let problem = "";
-  /** A private key does not stay on the screen either. @param {string} text @param {string} why it is refused */
+  /** Put a text into the box, or empty the box if it is refused, so that no private key stays on the screen.
+   * @param {string} text @param {string} why it is refused */
   function take(text, why) {
     [values.key, problem] = [why ? "" : text, why];
     draw();
@@ -55,7 +56,7 @@ export function addKeyDialog(onSaved) {
     async submit(key) {
       if (keyProblem(values.key)) throw new Error(keyProblem(values.key));
       const body = { public_key: values.key, name: values.name.trim() };
-      const saved = await ask("/v1/ssh-keys", { method: "POST", body, key });
+      const saved = await callApi("/v1/ssh-keys", { method: "POST", body, key });
       onSaved?.(saved);
     },
   });

@@ -44,5 +44,5 @@ export function familiesOf(images) {
 
 /** Whether an image has a licence that the server's shop has not sold with it.
  * @param {Record<string, any>} server @param {Image} image */
-export const isUnsold = ({ shop_billed, sold_licences, licences: held }, { licences }) =>
-  shop_billed && licences.some((/** @type {string} */ one) => ![...sold_licences, ...held].includes(one));
+export const needsUnsoldLicence = ({ shop_billed, sold_licences, licences: held }, { licences }) =>
+  shop_billed && licences.some((/** @type {string} */ name) => ![...sold_licences, ...held].includes(name));
