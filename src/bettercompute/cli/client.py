@@ -134,20 +134,22 @@ class ApiClient:
         """Yield the items of a listing by page. The server makes the next page while the caller works on this one."""
         answers: queue.SimpleQueue[Any] = queue.SimpleQueue()
 
-        def ask(after: str | None) -> None:
+        def fetch_page(after: str | None) -> None:
             try:
                 answers.put(self.get(path, **query, after=after))
             except Exception as error:  # noqa: BLE001 - raised below
                 answers.put(error)
 
-        ask(None)
+        fetch_page(after=None)
         while True:
             page = answers.get()
+            if isinstance(page, Exception):
+                raise page
             if not isinstance(page, _Document):
-                raise page if isinstance(page, Exception) else _missing_field("items")
+                raise _missing_field("items")
             if (after := page.get("next")) is not None:
                 # A daemon thread, so that Ctrl-C and a closed pipe do not wait for the answer.
-                threading.Thread(target=ask, args=(after,), daemon=True).start()
+                threading.Thread(target=fetch_page, args=(after,), daemon=True).start()
             yield page["items"]
             if after is None:
                 return
@@ -222,14 +224,14 @@ class ApiClient:
         # It needs no warning either, because it changes nothing that the user would have to check.
         is_change = self._has_token and not is_preview
         may_have_been_applied = False
-        schedule: Iterator[float] | None = None
+        retry_pauses: Iterator[float] | None = None
         try:
             while True:
                 try:
                     # A retry could apply the change twice if this API ignores the idempotency key.
                     if may_have_been_applied and not self._honours_key(path):
                         break
-                except BetterComputeError as error:
+                except BetterComputeError as error:  # the check itself has failed, so this round sends nothing
                     failure = _Failure(error, is_temporary=isinstance(error, Unavailable), may_have_been_applied=False)
                 else:
                     # Until the attempt returns, assume that it is applied, so that a Ctrl-C during it prints a warning.
@@ -242,13 +244,13 @@ class ApiClient:
                     may_have_been_applied = earlier_may_have_been_applied or (
                         is_change and failure.may_have_been_applied
                     )
-                is_first_failure = schedule is None
-                if schedule is None:
+                is_first_failure = retry_pauses is None
+                if retry_pauses is None:
                     # Start the retry period only now, because a first attempt that timed out would have used it up.
-                    schedule = pauses(until_s=time.monotonic() + (_RETRY_S if retry_s is None else retry_s))
+                    retry_pauses = pauses(until_s=time.monotonic() + (_RETRY_S if retry_s is None else retry_s))
                 if not (failure.is_temporary and self._has_token):
                     break
-                pause_s = next(schedule, None)
+                pause_s = next(retry_pauses, None)
                 if pause_s is None:  # the retry period is over
                     break
                 if is_first_failure:
@@ -277,9 +279,11 @@ class ApiClient:
         error = explain_answer(answer, address=self.address)
         is_from_api = answer.headers.get("content-type") == "application/problem+json"
         # The outcome is unknown if a proxy sent the 5xx, or if the API lost its database, possibly during the commit.
-        is_lost = answer.status_code >= 500 and (not is_from_api or error.reason == Reason.DATABASE)
+        is_outcome_unknown = answer.status_code >= 500 and (not is_from_api or error.reason == Reason.DATABASE)
         return _Failure(
-            error, is_temporary=is_lost or error.reason in _BUSY, may_have_been_applied=is_lost or error.reason == "bug"
+            error,
+            is_temporary=is_outcome_unknown or error.reason in _BUSY,
+            may_have_been_applied=is_outcome_unknown or error.reason == "bug",
         )
 
     def _honours_key(self, path: str) -> bool:

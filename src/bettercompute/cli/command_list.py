@@ -181,7 +181,8 @@ def help_text() -> str:
 
 def help_sections(columns: int) -> list[str]:
     """Return the lines that list the commands by job."""
-    lines, width = [], max(map(len, _SHOWN))
+    lines = []
+    width = max(map(len, _SHOWN))  # the same in every section, so that all summaries line up
     for title, job in _JOBS.items():
         rows = [(name.ljust(width), command.summary) for name, command in job.items()]
         lines += ["", f"{title}:", *_definitions(rows, columns)]
@@ -189,6 +190,7 @@ def help_sections(columns: int) -> list[str]:
 
 
 def _definitions(rows: Iterable[tuple[str, str]], columns: int) -> list[str]:
+    """Lay out (name, text) rows in two columns, with the texts wrapped to a line of `columns` characters."""
     import textwrap
 
     rows = list(rows)

@@ -95,7 +95,7 @@ def show(command_id: str, api: Api = None, json: Json = False) -> None:
             "command": command["id"],
             "node": command["node_id"],
             "kind": command["kind"],
-            **_payload(command),
+            **_describe_payload(command),
             "state": command["state"] + (" (overdue)" if command["overdue"] else ""),
             "reason": command["reason"],
             "message": command["message"],
@@ -151,7 +151,7 @@ def _describe_attestation(command: dict[str, Any]) -> str | None:
     return f"{attestation}: {reason}" if reason else attestation
 
 
-def _payload(command: dict[str, Any]) -> dict[str, str]:
+def _describe_payload(command: dict[str, Any]) -> dict[str, str]:
     if command["kind"] in script_payload.KINDS:
         return script_payload.describe(command["payload"])
     return {"payload": json_module.dumps(command["payload"], ensure_ascii=False)} if command["payload"] else {}
@@ -171,7 +171,8 @@ def _print_streams(command: dict[str, Any]) -> None:
 def _print_output(client: ApiClient, command_id: str) -> None:
     """Print the output that is currently stored for a command."""
     decoder = codecs.getincrementaldecoder("utf-8")("replace")  # a character may be split between two chunks
-    path, offset = path_of("commands", command_id, "output"), 0
+    path = path_of("commands", command_id, "output")
+    offset = 0
     while (answer := output.run(partial(client.get, path, from_offset=offset)))["items"]:
         for chunk in answer["items"]:
             if chunk["dropped_bytes"]:

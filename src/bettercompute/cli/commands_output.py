@@ -44,7 +44,8 @@ def get_output(
         if not print_whole(client, command):
             raise typer.Exit(output.EXIT_FAILED)
         return
-    folder, report = OutputFolder(out, connect), Report({})  # no command was skipped, so there are no skip reasons
+    folder = OutputFolder(out, connect)
+    report = Report({})  # no command was skipped, so there are no skip reasons
     folder.create()
     # One request fetches the streamed output of at most `FOLLOWED_MAX` commands.
     while chunk := list(islice(found, FOLLOWED_MAX)):
@@ -59,11 +60,11 @@ def get_output(
 
 def _scripts(client: ApiClient, command_id: str | None, batch: str | None) -> Iterator[dict[str, Any]]:
     """Yield the named command, or all commands of the batch. Exit at one whose script output cannot be shown."""
-    for command in (
-        client.pages("/v1/commands", batch_id=batch)
-        if command_id is None
-        else [client.get(path_of("commands", command_id))]
-    ):
+    if command_id is None:
+        commands = client.pages("/v1/commands", batch_id=batch)
+    else:
+        commands = iter([client.get(path_of("commands", command_id))])
+    for command in commands:
         if command["kind"] not in script_payload.KINDS:
             output.fail(f"{command['id']} is a {command['kind']}, not a script: use `better-compute commands show`")
         if command.get("withheld"):

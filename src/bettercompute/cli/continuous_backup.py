@@ -38,7 +38,7 @@ __all__: list[str] = []
 
 app = typer.Typer(no_args_is_help=True, help="Continuous backup of the embedded database, and point-in-time recovery.")
 
-_REGION: Final = "us-east-1"
+_DEFAULT_REGION: Final = "us-east-1"
 _Target = Annotated[str, typer.Argument(help="A folder, or one in an S3 bucket: https://SERVER/BUCKET/FOLDER.")]
 _Region = Annotated[str, typer.Option(help="The bucket's region.")]
 _LoginFile = Annotated[
@@ -63,7 +63,7 @@ def enable(
         str | None, typer.Option(metavar="KEY", help="Encrypt for this age public key, age1.... A bucket needs it.")
     ] = None,
     login_file: _LoginFile = None,
-    region: _Region = _REGION,
+    region: _Region = _DEFAULT_REGION,
     keep_days: Annotated[
         int | None,
         typer.Option(min=1, max=60, metavar="N", help="How far back a restore can go. Default: as before, or 7."),
@@ -87,12 +87,12 @@ def enable(
 
     days_before, interval_before_s = output.run(lambda: settings.last_retention_and_interval(load(config)))
     chosen = Settings(
-        target=_address(target),
+        target=_absolute_target(target),
         enabled_ms=time.time_ns() // 1_000_000,
         keep_days=keep_days or days_before,
         interval_s=interval or interval_before_s,
         region=region,
-        login=_login(login_file),
+        login=_read_login(login_file),
         recovery_key="" if recovery_key is None else recovery_keys.parse_public_key(recovery_key),
         config_path=str(config.absolute()) if config else "",
     )
@@ -186,6 +186,7 @@ def take_over(yes: Yes = False, config: ConfigFile = None, json: Json = False) -
     from bettercompute.server.config import load
     from bettercompute.server.continuous import enabling
 
+    # Without a prompt, the sentence that says what will be lost is only printed.
     confirm = confirmation.confirm if confirmation.should_prompt(yes=yes) else output.note
     with contextlib.redirect_stdout(sys.stderr):  # the database's code logs, which would spoil --json
         abandoned = output.run(lambda: enabling.take_over(load(config), confirm=confirm, note=output.note))
@@ -200,7 +201,7 @@ def take_over(yes: Yes = False, config: ConfigFile = None, json: Json = False) -
 def list_histories(
     target: _Target,
     login_file: _LoginFile = None,
-    region: _Region = _REGION,
+    region: _Region = _DEFAULT_REGION,
     config: ConfigFile = None,  # noqa: ARG001 - scripts give it to each `db` command
     json: Json = False,
 ) -> None:
@@ -217,14 +218,15 @@ def list_histories(
 
     reader = output.run(lambda: _retrying_target(target, region=region, login_file=login_file))
     catalog = output.run(lambda: catalog_of(reader))
-    histories, faults = describe(histories_of(catalog)), describe_missing_files(catalog)
+    histories = describe(histories_of(catalog))
+    faults = describe_missing_files(catalog)
 
     # Warn if a server has since switched to another target, which then has the newer data.
-    async def warn_of_moves() -> None:
+    async def warn_of_switched_targets() -> None:
         for server in sorted({history["server"] for history in histories if history["state"] != "abandoned"}):
             await recorded_settings.read_and_warn(reader, server, note=output.note)
 
-    output.run(lambda: asyncio.run(warn_of_moves()))
+    output.run(lambda: asyncio.run(warn_of_switched_targets()))
     if json:
         output.print_json({"histories": histories, "faults": faults})
         return
@@ -261,7 +263,7 @@ def verify(
     target: _Target,
     recovery_key: _SecretKeys = None,
     login_file: _LoginFile = None,
-    region: _Region = _REGION,
+    region: _Region = _DEFAULT_REGION,
     signer: Annotated[str | None, typer.Option(metavar="KEY", help="As `enable` printed it.")] = None,
     until: _Until = None,
     occurrence: _Occurrence = None,
@@ -279,9 +281,10 @@ def verify(
     from bettercompute.server.continuous.restore_selection import RestoreOptions
 
     interrupt_by_signals()
-    until_ms, signer_key = _time_ms(until, now=datetime.now().astimezone()), _signer(signer or "any", target=target)
+    until_ms = _parse_time_ms(until, now=datetime.now().astimezone())
+    signer_key = _parse_signer(signer or "any", target=target)
     restore_options = RestoreOptions(
-        until_ms=until_ms, occurrence=_occurrence(occurrence, until), history=history or "", signer=signer_key
+        until_ms=until_ms, occurrence=_checked_occurrence(occurrence, until), history=history or "", signer=signer_key
     )
     job = _job(target, restore_options, region=region, login_file=login_file, key_files=recovery_key)
     with contextlib.redirect_stdout(sys.stderr):
@@ -303,7 +306,7 @@ def restore(
     target: _Target,
     recovery_key: _SecretKeys = None,
     login_file: _LoginFile = None,
-    region: _Region = _REGION,
+    region: _Region = _DEFAULT_REGION,
     signer: Annotated[
         str | None, typer.Option(metavar="KEY", help="As `enable` printed it, or `any`. A bucket needs it.")
     ] = None,
@@ -331,26 +334,28 @@ def restore(
     if until is not None and failed_at is not None:
         raise typer.BadParameter("--failed-at is for a restore to the end: leave it or --until out")
     interrupt_by_signals()
-    now, loaded = datetime.now().astimezone(), output.run(lambda: load(config))
+    now = datetime.now().astimezone()
+    loaded = output.run(lambda: load(config))
     restore_options = RestoreOptions(
-        until_ms=_time_ms(until, now=now),
-        occurrence=_occurrence(occurrence, until),
+        until_ms=_parse_time_ms(until, now=now),
+        occurrence=_checked_occurrence(occurrence, until),
         history=history or "",
         server=server or "",
-        signer=_signer(signer, target=target),
+        signer=_parse_signer(signer, target=target),
     )
     job = _job(target, restore_options, region=region, login_file=login_file, key_files=recovery_key)
-    failed_ms, now_ms = _time_ms(failed_at, now=now), round(now.timestamp() * 1000)
+    failed_ms = _parse_time_ms(failed_at, now=now)
+    now_ms = round(now.timestamp() * 1000)
     with contextlib.redirect_stdout(sys.stderr):
         restored = output.run(
             lambda: restoring.restore(loaded, job, failed_ms=failed_ms, replace=replace, now_ms=now_ms)
         )
     print_restored(restored, config, json=json, is_latest=until is None)
-    saved = loaded.state_path / restoring.SAVED_CONFIGURATION
-    if saved.exists() and (config is None or saved.read_bytes() != config.read_bytes()):
-        output.note(f"the old server had another configuration, which is in {saved}")
+    old_config = loaded.state_path / restoring.SAVED_CONFIGURATION
+    if old_config.exists() and (config is None or old_config.read_bytes() != config.read_bytes()):
+        output.note(f"the old server had another configuration, which is in {old_config}")
         with contextlib.suppress(Refused):  # it may name files that are not here yet
-            if (old := load(saved)).state_path != loaded.state_path or old.pki_path != loaded.pki_path:
+            if (old := load(old_config)).state_path != loaded.state_path or old.pki_path != loaded.pki_path:
                 fix = "unless this is a drill, run this restore again with that file as --config"
                 output.note(f"warning: its state_dir or pki.dir is not where this restore has put the data: {fix}")
     if output.run(lambda: settings.read(loaded)) is None:
@@ -361,33 +366,33 @@ def _retrying_target(target: str, *, region: str, login_file: Path | None) -> Ta
     from bettercompute.server.continuous.target import RetryingTarget, open_target
     from bettercompute.server.continuous.unreadable import DamageDetectingTarget
 
-    opened = open_target(_address(target), region=region, login=_login(login_file))
+    opened = open_target(_absolute_target(target), region=region, login=_read_login(login_file))
     return RetryingTarget(DamageDetectingTarget(opened, note=output.note), note=output.note)
 
 
 def _job(
-    target: str, wish: RestoreOptions, *, region: str, login_file: Path | None, key_files: list[Path] | None
+    target: str, options: RestoreOptions, *, region: str, login_file: Path | None, key_files: list[Path] | None
 ) -> Job:
-    """Return the inputs of a restore or a verification. `wish` selects the history and the time to restore."""
+    """Return the inputs of a restore or a verification."""
     from bettercompute.server.continuous.replaying import Job
 
     return output.run(
         lambda: Job(
             target=_retrying_target(target, region=region, login_file=login_file),
-            wish=wish,
+            wish=options,
             identities=[identity for path in key_files or () for identity in recovery_keys.read_secret_keys(path)],
             note=output.note,
         )
     )
 
 
-def _occurrence(number: int | None, until: str | None) -> int | None:
+def _checked_occurrence(number: int | None, until: str | None) -> int | None:
     if number is not None and until is None:
         raise typer.BadParameter("--occurrence counts the times of --until: give that too, or leave it out")
     return number
 
 
-def _signer(text: str | None, *, target: str) -> bytes | None:
+def _parse_signer(text: str | None, *, target: str) -> bytes | None:
     """Parse --signer. None: signatures are not checked, which is the default for a local folder."""
     if text == "any" or (text is None and "://" not in target):
         output.note(f"no signature is checked, so this trusts everybody who can write to {target}")
@@ -400,7 +405,7 @@ def _signer(text: str | None, *, target: str) -> bytes | None:
     return bytes.fromhex(text)
 
 
-def _time_ms(text: str | None, *, now: datetime) -> int | None:
+def _parse_time_ms(text: str | None, *, now: datetime) -> int | None:
     if text is None:
         return None
     if text.isdecimal() and len(text) <= len("HHMM"):
@@ -408,11 +413,11 @@ def _time_ms(text: str | None, *, now: datetime) -> int | None:
     return round(parse_past(text, now=now).timestamp() * 1000)
 
 
-def _address(target: str) -> str:
+def _absolute_target(target: str) -> str:
     if not target:
         raise typer.BadParameter("the target is empty: give a folder, or https://SERVER/BUCKET/FOLDER")
     return target if "://" in target else str(Path(target).absolute())
 
 
-def _login(file: Path | None) -> str:
+def _read_login(file: Path | None) -> str:
     return "" if file is None else output.run(lambda: read_option_file(file, option="--login-file"))

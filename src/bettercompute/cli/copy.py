@@ -85,7 +85,7 @@ def run(options: argparse.Namespace) -> int:
     if selection is not None:
         plan = copy_upload.plan_upload([source.path for source in sources], target.path, **settings)
         return _upload_to_many(api, selection, plan, options)
-    if not target.node:
+    if not target.node:  # a local target
         return _download_each(api, sources, target.path, settings)
     try:
         copy_upload.upload(api, target.node, [source.path for source in sources], target.path, **settings)
@@ -147,15 +147,16 @@ def _read_places(options: argparse.Namespace) -> tuple[list[Place], Place, _Sele
     if node_option_count > 1:
         raise refuse(Reason.BAD_REQUEST, "name the nodes by --node, --selector or --all; one of the three")
     if not node_option_count:
-        if not words[1:]:
+        if len(words) < 2:
             raise refuse(Reason.BAD_REQUEST, "TARGET is missing; `better-compute cp --help` describes it")
         *sources, target = map(parse_place, words)
         if options.dry_run and not target.node:
             raise refuse(Reason.BAD_REQUEST, "--dry-run lists the nodes of an upload: write NODE:PATH as the target")
-        is_many = options.dry_run or _is_list(target.node)
-        return sources, target, _Selection([target.node], None) if is_many else None
+        # Only the upload to many nodes has a dry run, so it also serves a dry run for one node.
+        uploads_to_many = options.dry_run or _is_list(target.node)
+        return sources, target, _Selection([target.node], selector=None) if uploads_to_many else None
     # The path on the nodes is either a last argument `:PATH`, or a suffix of --selector or of the last --node.
-    if words[1:] and words[-1].startswith(":"):
+    if len(words) > 1 and words[-1].startswith(":"):
         path = words.pop()[1:]
     elif selector is not None and ":" in selector:
         selector, _, path = selector.partition(":")

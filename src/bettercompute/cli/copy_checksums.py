@@ -49,6 +49,8 @@ def negotiate_checksum(dialogue: Dialogue) -> Callable[[], Checksum]:
 
 
 class _Gmac:
+    """A `Checksum` by GMAC: the tag of AES-GCM over data that is authenticated, and not encrypted."""
+
     def __init__(self) -> None:
         # Imported late: the copy of a small file must start fast.
         from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes

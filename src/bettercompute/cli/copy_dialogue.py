@@ -55,11 +55,14 @@ class Dialogue:
     """The standard input and output of a script. `tarfile` can write to it."""
 
     def __init__(self, tunnel: ClientTunnel) -> None:
-        self._tunnel, self._loop = tunnel, asyncio.get_running_loop()
+        self._tunnel = tunnel
+        self._loop = asyncio.get_running_loop()
         self._unsent, self._unread = bytearray(), b""
         self._written = 0
+        # `relay` fills `_arrived` in the event loop, and `_receive` empties it in the blocking thread.
         self._arrived: list[memoryview] = []
-        self._arrival, self._has_space = threading.Condition(), asyncio.Event()
+        self._arrival = threading.Condition()  # guards `_arrived`, and wakes the thread
+        self._has_space = asyncio.Event()  # wakes `relay`, which pauses while `_arrived` is full
         self._has_ended = False
 
     def write(self, data: bytes) -> int:
@@ -67,7 +70,7 @@ class Dialogue:
         self._written += len(data)
         if len(data) >= _BUFFERED_FRAMES * DATA_BYTES_MAX:  # the buffer would only cost a copy
             self.flush()
-            self._wait(self._send(memoryview(data), last=False))
+            self._run_in_loop(self._send(memoryview(data), last=False))
             return len(data)
         self._unsent += data
         if len(self._unsent) >= _BUFFERED_FRAMES * DATA_BYTES_MAX:
@@ -86,7 +89,7 @@ class Dialogue:
         """Send all that was written. After the `last` bytes, the script reads the end of its input."""
         if self._unsent or last:
             data, self._unsent = memoryview(self._unsent), bytearray()
-            self._wait(self._send(data, last=last))
+            self._run_in_loop(self._send(data, last=last))
 
     def read(self) -> bytes:
         """Return the next bytes of the output, at least one."""
@@ -130,7 +133,7 @@ class Dialogue:
                 self._has_ended = True
                 self._arrival.notify()
 
-    def _wait(self, step: Coroutine[Any, Any, T]) -> T:
+    def _run_in_loop(self, step: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(step, self._loop).result()
 
     async def _send(self, data: memoryview, *, last: bool) -> None:
@@ -172,8 +175,9 @@ def converse(
         tunnel = await open_tunnel(api, node, request)
         if isinstance(tunnel, Closed):
             raise_for_close(tunnel, node=node)
-            raise _ScriptEndedError
-        dialogue, thread = Dialogue(tunnel), BlockingThread()
+            raise _ScriptEndedError  # it was closed without an error, but before `work` could begin
+        dialogue = Dialogue(tunnel)
+        thread = BlockingThread()
         relay = asyncio.create_task(dialogue.relay(on_errors))
         worker = asyncio.create_task(thread.call(lambda: work(dialogue)))
         try:

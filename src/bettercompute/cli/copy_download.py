@@ -172,15 +172,16 @@ class _Receiver:
         if file is None or not self._receive_file(dialogue, file):
             raise CopyFailed(f"{self._source} could not be read completely and was not copied")
         dialogue.flush(last=True)
-        self._adopt_parts()
+        self._move_parts_into_data()
 
     def _receive_directory(self, dialogue: Dialogue) -> None:
-        section = self._section(dialogue, lambda _: None)
-        # The script first lists the directory's large files.
+        # The script first lists the directory's large files. The listing does not count as progress.
+        section = self._section(dialogue, count=lambda _: None)
         listing = io.BufferedReader(section).read(_LISTING_BYTES_MAX)
         section.finish()
         self._new_checksum = negotiate_checksum(dialogue)
-        names = [name for name in map(os.fsdecode, listing.split(b"\0")[:-1]) if not _UNSAFE_TO_EXCLUDE.search(name)]
+        large_names = map(os.fsdecode, listing.split(b"\0")[:-1])
+        names = [name for name in large_names if not _UNSAFE_TO_EXCLUDE.search(name)]
         received: list[str] = []
         for name in names:
             file = self._status(dialogue, name)
@@ -198,9 +199,10 @@ class _Receiver:
             links = self._unpack(io.BufferedReader(section, MIB))
         except tarfile.TarError as error:
             raise CopyFailed(f"{self._source} was not copied: tar on the node has failed ({error})") from None
-        self.is_incomplete = not section.finish()
+        has_tar_succeeded = section.finish()
+        self.is_incomplete = not has_tar_succeeded
         self._data.mkdir(exist_ok=True)
-        self._adopt_parts()
+        self._move_parts_into_data()
         # Links come last, so that nothing is written through them: a node must not write outside of the folder.
         for path, destination in links.items():
             path.symlink_to(destination)
@@ -212,28 +214,29 @@ class _Receiver:
         if not mode:
             return None
         size, modified_at_s, blocks, block_bytes = map(int, numbers)
-        return _RemoteFile(name, int(mode, 8) & 0o777, size, modified_at_s, blocks * block_bytes < size)
+        return _RemoteFile(name, int(mode, 8) & 0o777, size, modified_at_s, has_holes=blocks * block_bytes < size)
 
     def _receive_file(self, dialogue: Dialogue, file: _RemoteFile) -> bool:
         """Download a file into its part, unless the target already has the same content.
 
         Return False if the node cannot read the file.
         """
-        part, existing = self._parts / key_of(file.name), _safe_path(self._target, file.name)
+        part = self._parts / key_of(file.name)
+        existing = _safe_path(self._target, file.name)
         stamp = Stamp(file.name, file.mode, file.modified_at_s)
 
-        def alike(local: Path, length: int) -> bool:
+        def has_same_prefix(local: Path, length: int) -> bool:
             return begins_alike(dialogue, "hash", escaped(file.name), local=local, length=length)
 
         part_bytes = part.stat().st_size if part.exists() else 0
         is_target_worth_comparing = (
             not part_bytes and file.size >= LARGE_BYTES and _readable_size(existing) == file.size
         )
-        if is_target_worth_comparing and alike(existing, file.size):
+        if is_target_worth_comparing and has_same_prefix(existing, file.size):
             self._progress.skip(file.size)
             self.stamps.append(stamp)
             return True
-        can_resume = 0 < part_bytes <= file.size and alike(part, part_bytes)
+        can_resume = 0 < part_bytes <= file.size and has_same_prefix(part, part_bytes)
         start = part_bytes if can_resume else 0
         self._progress.skip(start)
         dialogue.request("read", start, escaped(file.name))
@@ -256,10 +259,11 @@ class _Receiver:
         self.stamps.append(stamp)
         return True
 
-    def _adopt_parts(self) -> None:
+    def _move_parts_into_data(self) -> None:
         """Move each completed part to its path under `data`."""
         for file in self._arrived:
-            part, path = self._parts / key_of(file.name), _safe_path(self._data, file.name)
+            part = self._parts / key_of(file.name)
+            path = _safe_path(self._data, file.name)
             path.parent.mkdir(parents=True, exist_ok=True)
             path.unlink(missing_ok=True)
             # Create an empty file so that the kernel applies the umask or default ACL, then copy its mode to the part.
@@ -269,7 +273,7 @@ class _Receiver:
             self.modes[path] = file.mode
 
     def _unpack(self, stream: IO[bytes]) -> dict[Path, str]:
-        """Unpack an archive, except for its links, which are returned."""
+        """Unpack an archive, except for its symlinks, which are returned with their destinations."""
         links: dict[Path, str] = {}
         with tarfile.open(fileobj=stream, mode="r|", encoding="utf-8", errors="surrogateescape") as archive:
             for member in archive:
@@ -281,7 +285,7 @@ class _Receiver:
                     path.mkdir(self.modes[path], exist_ok=True)
                 elif member.issym():
                     links[path] = member.linkname
-                elif link_source is not None and link_source in links:
+                elif link_source is not None and link_source in links:  # a hard link to a symlink
                     links[path] = links[link_source]
                 elif link_source is not None:
                     # Each name gets a file of its own. Otherwise a later copy into one would change the other too.
@@ -308,22 +312,22 @@ class _Section(io.RawIOBase):
     ) -> None:
         self._dialogue, self._boundary, self._count, self._source = dialogue, boundary, count, source
         self._checksum = checksum
-        # `_held` is the end of the last chunk, held back because it may be the start of the boundary.
-        self._held, self._unread = b"", memoryview(b"")
+        self._held_back = b""  # the end of the last chunk, if it may be the start of the boundary
+        self._unread = memoryview(b"")
         self._has_ended = False
 
     def next_piece(self) -> bytes:
         """Return more data, or nothing at the end."""
         chunk = b""
         while not chunk and not self._has_ended:
-            chunk, boundary, after = (self._held + self._dialogue.read()).partition(self._boundary)
+            chunk, boundary, after = (self._held_back + self._dialogue.read()).partition(self._boundary)
             if boundary:
                 self._has_ended = True
                 self._dialogue.unread(after)
             else:
                 # The chunk may end with the start of the boundary. That is rare, and only then are bytes copied.
                 overlap = next(n for n in reversed(range(len(self._boundary))) if chunk.endswith(self._boundary[:n]))
-                chunk, self._held = chunk[: len(chunk) - overlap], self._boundary[:overlap]
+                chunk, self._held_back = chunk[: len(chunk) - overlap], self._boundary[:overlap]
         self._checksum.update(chunk)
         self._count(len(chunk))
         return chunk
@@ -364,7 +368,8 @@ def _write_with_holes(file: IO[bytes], data: bytes) -> None:
     first = -position % len(_ZEROS)
     for start in range(first - len(_ZEROS), len(data), len(_ZEROS)):
         block = data[max(start, 0) : start + len(_ZEROS)]
-        if not _ZEROS.startswith(block):
+        is_all_zeros = _ZEROS.startswith(block)
+        if not is_all_zeros:
             file.seek(position + max(start, 0))
             file.write(block)
     file.seek(position + len(data))

@@ -44,8 +44,11 @@ class CopyProgress:
 
     def __init__(self, name: str, total: int | None = None) -> None:
         self.name, self.total = name, total
-        self._copied, self._skipped, self._began_at, self._next_redraw_at = 0, 0, time.monotonic(), 0.0
-        self._is_terminal, self._has_unfinished_line = sys.stderr.isatty(), False
+        self._copied = self._skipped = 0
+        self._began_at = time.monotonic()
+        self._next_redraw_at = 0.0
+        self._is_terminal = sys.stderr.isatty()
+        self._has_unfinished_line = False
         self._lock = threading.RLock()
 
     def add(self, count: int) -> None:
@@ -60,29 +63,31 @@ class CopyProgress:
         """Count bytes that need not be transferred. They count as progress, but not towards the transfer rate."""
         with self._lock:
             self._skipped += count
-            self.add(0)
+            self.add(0)  # redraw
 
     def forgo(self, count: int) -> None:
         """Take bytes that will not be copied out of the total."""
         with self._lock:
-            self.total = self.total and self.total - count
+            if self.total:
+                self.total -= count
 
     def clear(self) -> None:
         """Remove an unfinished progress line, to make room for a message."""
         with self._lock:
             if self._has_unfinished_line:
-                self._write("", is_open=False)
+                self._write("", is_unfinished=False)
 
     def end(self) -> None:
         """Leave the progress line in its final state."""
         if self._is_terminal:
-            self._write(f"{self._line()}\x1b[K\n", is_open=False)
+            self._write(f"{self._line()}\x1b[K\n", is_unfinished=False)
 
     def _show(self) -> None:
-        self._write(self._line(), is_open=True)
+        self._write(self._line(), is_unfinished=True)
 
     def _line(self) -> str:
-        done, rate = self._copied + self._skipped, self._copied / max(time.monotonic() - self._began_at, 0.001)
+        done = self._copied + self._skipped
+        rate = self._copied / max(time.monotonic() - self._began_at, 0.001)
         share = f"{min(100 * done // self.total, 100)}%  " if self.total else ""
         figures = f"{share}{done / MIB:,.1f} MiB  {rate / MIB:,.1f} MiB/s"
         if self.total and rate and (left_s := round((self.total - done) / rate)) > 0:
@@ -91,8 +96,9 @@ class CopyProgress:
         name_columns = max(1, (os.get_terminal_size(sys.stderr.fileno()).columns or 80) - len(figures) - 3)
         return f"{one_line(os.fsencode(self.name).decode(errors='replace'))[-name_columns:]}  {figures}"
 
-    def _write(self, text: str, *, is_open: bool) -> None:
-        self._has_unfinished_line = is_open
+    def _write(self, text: str, *, is_unfinished: bool) -> None:
+        """Overwrite the terminal's current line. `ESC [K` erases what is left of the old text."""
+        self._has_unfinished_line = is_unfinished
         sys.stderr.write(f"\r{text}\x1b[K")
         sys.stderr.flush()
 

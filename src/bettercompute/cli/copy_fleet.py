@@ -27,7 +27,7 @@ __all__ = ["is_confirmed", "select_nodes", "upload_to_all"]
 
 _LINES_PER_FAILURE_MAX: Final = 10
 # Stands for the node's name in an outcome. No path has this character.
-_NODE: Final = "\0"
+_NODE_PLACEHOLDER: Final = "\0"
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,8 +77,9 @@ def upload_to_all(api: ApiClient, nodes: Sequence[str], plan: Upload, *, at_once
             # Match the node's name only as a whole word, and not as part of a path or a longer name.
             name = re.compile(rf"(?<![\w./-]){re.escape(node)}(?![\w./-])")
             has_answered = isinstance(error, CopyFailed | OSError)
-            return _Outcome(True, has_answered, tuple(name.sub(_NODE, line) for line in lines))
-        return _Outcome(False, True, (_describe_success(delivery),))
+            nameless_lines = tuple(name.sub(_NODE_PLACEHOLDER, line) for line in lines)
+            return _Outcome(has_failed=True, has_answered=has_answered, lines=nameless_lines)
+        return _Outcome(has_failed=False, has_answered=True, lines=(_describe_success(delivery),))
 
     nodes_by_outcome: dict[_Outcome, list[str]] = {}
     with hint_on_interrupt(resumes=plan.resumes), ThreadPoolExecutor(at_once) as pool:
@@ -99,18 +100,18 @@ def _describe_success(delivery: Delivery) -> str:
 
 
 def _summarize(nodes_by_outcome: dict[_Outcome, list[str]], *, total: int) -> int:
-    ordered = sorted(nodes_by_outcome.items(), key=lambda item: (-len(item[1]), min(item[1])))
+    commonest_first = sorted(nodes_by_outcome.items(), key=lambda item: (-len(item[1]), min(item[1])))
     succeeded = 0
-    for outcome, nodes in ordered:
+    for outcome, nodes in commonest_first:
         if not outcome.has_failed:
             succeeded += len(nodes)
             output.console.print(f"{fold(nodes)}: {outcome.lines[0]}")
     say(f"{succeeded} of {total} succeeded")
     # Failures come last, so that they stay on the screen.
-    for outcome, nodes in ordered:
+    for outcome, nodes in commonest_first:
         names = fold(nodes)
         for line in outcome.lines if outcome.has_failed else ():
-            named = line.replace(_NODE, names)
+            named = line.replace(_NODE_PLACEHOLDER, names)
             output.error_console.print(output.one_line(f"{names}: {named}"), style="red")
     if succeeded == total:
         return 0

@@ -61,6 +61,7 @@ def place(copy: Path, target: Path, *, modes: Mapping[Path, int]) -> None:
         CopyFailed: some files failed, and were named on standard error.
     """
     moves = list(_checked_moves(copy, target))
+    # The copy's files have what the scratch folder has inherited from the folder that holds it.
     scratch_inheritance = _inheritance(copy.parent.parent)
     failures, changed = 0, False
     with _signals_deferred():
@@ -71,10 +72,10 @@ def place(copy: Path, target: Path, *, modes: Mapping[Path, int]) -> None:
                 elif _inheritance(final.parent) == scratch_inheritance:
                     # The file got the same attributes in the scratch folder as it would get in its final folder.
                     _rename(source, final)
-                else:
-                    with _beside(final) as near:
-                        _recreate(source, near, modes)
-                        _rename(near, final)
+                else:  # the final folder passes on another group or ACL, or is on another file system
+                    with _temporary_path_beside(final) as staged:
+                        _recreate(source, staged, modes)
+                        _rename(staged, final)
                 changed = True
             except OSError as error:
                 failures += 1
@@ -92,7 +93,7 @@ def apply_stamps(target: Path, stamps: Sequence[Stamp]) -> None:
     failures = 0
     # Reverse order puts a folder after its contents, because its new mode may deny us access to them.
     for path, stamp in sorted(((target / stamp.name, stamp) for stamp in stamps), reverse=True):
-        if os.path.realpath(path.parent) != str(path.parent):
+        if os.path.realpath(path.parent) != str(path.parent):  # the path leads through a symlink
             continue
         try:
             if not path.is_symlink():
@@ -160,7 +161,7 @@ def _inheritance(folder: Path) -> tuple[object, ...]:
 
 
 @contextmanager
-def _beside(final: Path) -> Iterator[Path]:
+def _temporary_path_beside(final: Path) -> Iterator[Path]:
     """Yield an unused path in a temporary folder next to `final`."""
     with tempfile.TemporaryDirectory(prefix=SCRATCH_PREFIX, dir=final.parent) as folder:
         yield Path(folder, "new")
@@ -192,19 +193,20 @@ def _replace(source: Path, final: Path) -> None:
     if _SEES_ATTRIBUTES and old.st_nlink == 1:
         with suppress(OSError):  # on any failure, overwrite in place
             if old.st_dev == source.stat().st_dev:
-                _swap(source, final)
+                _rename_keeping_attributes(source, final)
                 return
             # A rename cannot cross file systems, so copy to the target's first.
-            with _beside(final) as near:
-                _recreate(source, near, {})
-                _swap(near, final)
+            with _temporary_path_beside(final) as staged:
+                _recreate(source, staged, {})
+                _rename_keeping_attributes(staged, final)
                 return
     _overwrite(source, final)
 
 
-def _swap(source: Path, final: Path) -> None:
+def _rename_keeping_attributes(source: Path, final: Path) -> None:
     """Rename over a file. Raises `OSError` if the new file cannot get the old one's owner, mode and attributes."""
-    old, wanted = final.stat(), _attributes(final)
+    old = final.stat()
+    wanted = _attributes(final)
     # Do not carry file capabilities over, because overwriting the file, as scp does, would remove them too.
     wanted.pop("security.capability", None)
     os.chown(source, old.st_uid, old.st_gid)
@@ -246,7 +248,8 @@ def _overwrite(source: Path, final: Path) -> None:
 def _write_rest(content: IO[bytes], file: IO[bytes]) -> None:
     while chunk := content.read(MIB):
         while chunk:
-            chunk = chunk[file.write(chunk) :]
+            written_bytes = file.write(chunk)  # an unbuffered file may take only a part
+            chunk = chunk[written_bytes:]
 
 
 @contextmanager

@@ -86,7 +86,7 @@ def begins_alike(dialogue: Dialogue, verb: str, subject: str, *, local: Path, le
     The script on the node gets the request `verb COUNT subject`, where `subject` names the file, and answers with the
     SHA-256 of the first COUNT bytes.
     """
-    for count in sorted({min(_SAMPLE_BYTES, length), length}):
+    for count in (_SAMPLE_BYTES, length) if length > _SAMPLE_BYTES else (length,):
         dialogue.request(verb, count, subject)
         dialogue.flush()
         status = local.stat()

@@ -38,9 +38,8 @@ def scratch_folder(parent: Path, *, key: str = "") -> Iterator[Path]:
     Without a `key`, or if its folder cannot be locked, the folder has a random name, so no later copy resumes from it.
     """
     with ExitStack() as stack:
-        folder = (key and _lock_folder_for_key(parent, key, stack)) or Path(
-            tempfile.mkdtemp(prefix=PARTIAL_PREFIX, dir=parent)
-        )
+        resumable_folder = _lock_folder_for_key(parent, key, stack) if key else None
+        folder = resumable_folder or Path(tempfile.mkdtemp(prefix=PARTIAL_PREFIX, dir=parent))
         # Remove the `data` of an earlier attempt, which may be a folder or a file.
         shutil.rmtree(folder / "data", ignore_errors=True)
         with suppress(OSError):
@@ -92,13 +91,13 @@ def _lock_folder_for_key(parent: Path, key: str, stack: ExitStack) -> Path | Non
         except BlockingIOError:
             say(f"waiting for another copy of the same files into {parent}")
             fcntl.flock(descriptor, fcntl.LOCK_EX)
-        except OSError:
+        except OSError:  # the file system has no locks
             _keep_only_parts(folder)
             return None
         # The copy that held the lock may have removed the folder.
         with suppress(FileNotFoundError):
             if os.path.samestat(os.fstat(descriptor), folder.lstat()):
-                os.utime(folder)
+                os.utime(folder)  # so that `_remove_abandoned` spares it
                 return folder
 
 
@@ -136,6 +135,7 @@ def _keep_only_parts(folder: Path) -> None:
 
 
 def _remove_abandoned(own_folder: Path) -> None:
+    """Remove this user's scratch folders next to `own_folder` in which nothing was written for `KEPT_MINUTES`."""
     cutoff_s = time.time() - KEPT_MINUTES * 60
     for folder in own_folder.parent.glob(f"{PARTIAL_PREFIX}*"):
         with suppress(OSError):

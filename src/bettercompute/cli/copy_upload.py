@@ -105,6 +105,7 @@ class Delivery:
             raise CopyFailed(_describe_failure(error.exit_code, node=node)) from None
 
     def _send(self, dialogue: Dialogue) -> None:
+        """Send each large file that the node lacks, and then the archive."""
         large = [entry for entry in self._plan.entries if entry.is_large]
         parts: list[_Entry] = []
         new_checksum: Callable[[], Checksum] = negotiate_checksum(dialogue) if large else hashlib.sha256
@@ -115,7 +116,7 @@ class Delivery:
             answers = [dialogue.answer(r"(\d+) (\d+)") for _ in batch]
             for entry, (target_bytes, part_bytes) in zip(batch, answers, strict=True):
                 start = _resume_offset(dialogue, entry, target_bytes=int(target_bytes), part_bytes=int(part_bytes))
-                if start is None:
+                if start is None:  # the node's target is identical
                     self._count_found(entry.size)
                 else:
                     self._send_part(dialogue, entry, new_checksum(), start=start)
@@ -141,13 +142,13 @@ class Delivery:
                 while position < extent_end:
                     chunk = os.pread(file.fileno(), min(extent_end - position, MIB), position)
                     if not chunk:
-                        raise _shrunk(entry)
+                        raise _shrank_error(entry)
                     checksum.update(chunk)
                     dialogue.write(chunk)
-                    self._sent(len(chunk))
+                    self._count_sent(len(chunk))
                     position += len(chunk)
             if os.fstat(file.fileno()).st_size < entry.size:
-                raise _shrunk(entry)
+                raise _shrank_error(entry)
         dialogue.request(checksum.hexdigest())
 
     def _send_archive(self, dialogue: Dialogue, parts: Sequence[_Entry]) -> None:
@@ -174,7 +175,7 @@ class Delivery:
             if stat.S_ISREG(entry.mode):
                 with entry.path.open("rb") as file:
                     member.size = os.fstat(file.fileno()).st_size
-                    archive.addfile(member, _HashedFile(file, digest, self._sent))
+                    archive.addfile(member, _HashedFile(file, digest, self._count_sent))
                 continue
             if stat.S_ISDIR(entry.mode):
                 member.type, member.mode = tarfile.DIRTYPE, member.mode | 0o700
@@ -188,7 +189,7 @@ class Delivery:
         _add_text(archive, "sum", digest.hexdigest().encode())
         archive.close()
 
-    def _sent(self, count: int) -> None:
+    def _count_sent(self, count: int) -> None:
         self.sent_bytes += count
         self.done_bytes += count
         self._progress.add(count)
@@ -245,6 +246,7 @@ def upload(
         progress.clear()
         if isinstance(error, CopyFailed | OSError):
             raise
+        # The tunnel was refused or lost, so say what the node may have kept.
         if delivery.is_sent:
             say(f"all was sent, so {node} may still complete the copy: copy again to be sure")
         elif delivery.sent_bytes and plan.resumes:
@@ -283,7 +285,7 @@ def _not_a_regular_file(source: str) -> Refused:
     )
 
 
-def _shrunk(entry: _Entry) -> OSError:
+def _shrank_error(entry: _Entry) -> OSError:
     return OSError(errno.EIO, "it shrank while it was read: copy it again", str(entry.path))
 
 
@@ -341,7 +343,8 @@ def _extents(descriptor: int, start: int, size: int) -> Iterator[tuple[int, int]
             return size
 
     while (start := next_data(start)) < size:
-        limit, end = min(start + _EXTENT_BYTES_MAX, size), next_hole(start)
+        limit = min(start + _EXTENT_BYTES_MAX, size)
+        end = next_hole(start)
         # Extend the extent across holes that are too small to be worth skipping.
         while end < limit and (following := next_data(end)) < min(end + _HOLE_BYTES_MIN, size):
             end = next_hole(following)

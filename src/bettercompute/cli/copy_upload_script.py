@@ -293,6 +293,7 @@ trap '' HUP INT TERM PIPE
 trap - EXIT
 """
 
+# `_PLACE` runs in a session of its own where `setsid` exists, so that a lost tunnel cannot stop it halfway.
 SCRIPT: Final = f"""\
 prefix={PARTIAL_PREFIX} kept_minutes={KEPT_MINUTES} adopt={shlex.quote(_ADOPT + _EACH_RECORD)}
 stamp={shlex.quote(_TARGET_OF + _STAMP + _EACH_RECORD)}{_SHARED}{CHECKSUM_FUNCTIONS}{_TARGET_OF}{_RECEIVE}\

@@ -28,7 +28,7 @@ __all__ = ["account_app", "app"]
 app = typer.Typer(no_args_is_help=True, help="Customers, their quotas and suspensions.")
 account_app = typer.Typer(no_args_is_help=True, help="For a customer: your quotas, and your cost so far.")
 
-_QUOTAS = {word_for(name): name for name in DEFAULTS}
+_QUOTA_BY_WORD = {word_for(name): name for name in DEFAULTS}
 
 _Name = Annotated[str, typer.Argument(help="The customer's name, as given to --owner.")]
 _Plans = Annotated[
@@ -37,7 +37,7 @@ _Plans = Annotated[
 ]
 _Quota = Annotated[
     list[str] | None,
-    typer.Option("--quota", metavar="NAME=LIMIT", help=f"For {', '.join(_QUOTAS)}. A limit may be `unlimited`."),
+    typer.Option("--quota", metavar="NAME=LIMIT", help=f"For {', '.join(_QUOTA_BY_WORD)}. A limit may be `unlimited`."),
 ]
 _Title = Annotated[str | None, typer.Option(help="The name by which people know it, such as its company's.")]
 _BookAhead = Annotated[
@@ -145,13 +145,13 @@ def list_customers(api: Api = None, json: Json = False, wide: Wide = False, csv:
         ],
         (
             [
-                *(
-                    customer["name"],
-                    customer["state"],
-                    *(_quota_usage(customer, name) for name in counts),
-                    customer["machines"],
-                ),
-                *(ledger.number(customer["booked_amount"]), customer["currency"], ",".join(customer["plans"])),
+                customer["name"],
+                customer["state"],
+                *(_quota_usage(customer, name) for name in counts),
+                customer["machines"],
+                ledger.number(customer["booked_amount"]),
+                customer["currency"],
+                ",".join(customer["plans"]),
                 customer.get("title", ""),
             ]
             for customer in found
@@ -214,7 +214,7 @@ def suspend(name: _Name, why: Why = None, wait: Wait = None, api: Api = None, js
     Example:
       better-compute customers suspend acme --why 'unpaid since March' --wait 2m
     """
-    customer = _switch(ApiClient.from_environment(api), name, "suspend", why=why, wait_ms=wait, json=json)
+    customer = _suspend_or_resume(ApiClient.from_environment(api), name, "suspend", why=why, wait_ms=wait, json=json)
     if customer["bookings"] or customer["machines"]:
         output.note("its bookings and rented machines go on: `bookings end` and `machines power` stop them")
 
@@ -222,7 +222,9 @@ def suspend(name: _Name, why: Why = None, wait: Wait = None, api: Api = None, js
 @app.command()
 def resume(name: _Name, why: Why = None, wait: Wait = None, api: Api = None, json: Json = False) -> None:
     """Lift a suspension, and start the VMs that it stopped."""
-    output.print_warnings(_switch(ApiClient.from_environment(api), name, "resume", why=why, wait_ms=wait, json=json))
+    output.print_warnings(
+        _suspend_or_resume(ApiClient.from_environment(api), name, "resume", why=why, wait_ms=wait, json=json)
+    )
 
 
 @app.command()
@@ -243,7 +245,8 @@ def terminate(
     """
     if should_prompt(yes=yes):
         confirm(f"This deletes all VMs, volumes, networks, IP addresses and images of {name}, and wipes its machines.")
-    client, path = ApiClient.from_environment(api), path_of("customers", name)
+    client = ApiClient.from_environment(api)
+    path = path_of("customers", name)
     customer = client.post(f"{path}/terminate", drop_unset_fields({"why": why, "keep_backups_days": keep_backups_days}))
 
     def is_done() -> bool:
@@ -296,7 +299,7 @@ def remove(
 def _request(
     plans: list[str] | None, quota: list[str] | None, *, ahead: str | None, length: str | None
 ) -> dict[str, Any]:
-    quotas = dict(map(_limit, split_comma_values(quota) or ()))
+    quotas = dict(map(_parse_quota, split_comma_values(quota) or ()))
     durations = {
         f"{word}_ms": None if text.lower() == "unlimited" else parse_duration_ms(text, option=f"--book-{word}")
         for word, text in (("ahead", ahead), ("length", length))
@@ -306,12 +309,12 @@ def _request(
     return drop_unset_fields({"plans": chosen, "quotas": quotas or None, "booking_limits": durations or None})
 
 
-def _limit(text: str) -> tuple[str, int | None]:
+def _parse_quota(text: str) -> tuple[str, int | None]:
     word, equals, value = (part.strip() for part in text.partition("="))
     if not equals:
         raise typer.BadParameter(f"--quota {shown(text)}: write NAME=LIMIT, with no comma inside a number")
-    if (name := _QUOTAS.get(word.lower())) is None:
-        raise typer.BadParameter(f"there is no quota {shown(word)}: there are {', '.join(_QUOTAS)}")
+    if (name := _QUOTA_BY_WORD.get(word.lower())) is None:
+        raise typer.BadParameter(f"there is no quota {shown(word)}: there are {', '.join(_QUOTA_BY_WORD)}")
     if value.lower() == "unlimited":
         return name, None
     if name.endswith("_bytes"):
@@ -321,8 +324,10 @@ def _limit(text: str) -> tuple[str, int | None]:
     return name, int(value)
 
 
-def _switch(client: ApiClient, name: str, verb: str, *, why: str | None, wait_ms: int | None, json: bool) -> Any:
-    """Suspend or resume a customer, as `verb` says, wait for its instances if asked to, and show the customer."""
+def _suspend_or_resume(
+    client: ApiClient, name: str, verb: str, *, why: str | None, wait_ms: int | None, json: bool
+) -> Any:
+    """Send the request that `verb` names, wait for the customer's instances if asked to, and show the customer."""
     customer = client.post(path_of("customers", name, verb), drop_unset_fields({"why": why}))
 
     def is_done() -> bool:
@@ -379,7 +384,7 @@ def _show(customer: Mapping[str, Any], *, json: bool) -> None:
     if json:
         output.print_json(customer)
         return
-    unlimited = {name: ", no limit" if limit is None else "" for name, limit in customer["quotas"].items()}
+    no_limit_note = {name: ", no limit" if limit is None else "" for name, limit in customer["quotas"].items()}
     output.print_facts(
         {
             "name": customer["name"],
@@ -390,7 +395,7 @@ def _show(customer: Mapping[str, Any], *, json: bool) -> None:
             "terminating": customer.get("termination_message"),
             "not off yet": ", ".join(customer["not_off"]),
             "plans": ", ".join(customer["plans"]) or "none",
-            **{word_for(name): _quota_usage(customer, name) + unlimited[name] for name in customer["quotas"]},
+            **{word_for(name): _quota_usage(customer, name) + no_limit_note[name] for name in customer["quotas"]},
             **_booking_limits(customer),
             "bookings": customer["bookings"] or None,
             "machines": customer["machines"] or None,

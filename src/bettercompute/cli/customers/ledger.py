@@ -70,7 +70,7 @@ def list_lines(
         output.print_json_lines(found)
         return
     empty = "no lines: a day is booked an hour after its end, and `ledger costs` includes today"
-    _print(found, before=("day",), after=("line_id",), wide=wide, csv=csv, empty=empty)
+    _print_lines(found, before=("day",), after=("line_id",), wide=wide, csv=csv, empty=empty)
 
 
 @app.command()
@@ -93,7 +93,7 @@ def costs(
     if json:
         output.print_json(found)
         return
-    _print(found["items"], wide=wide, csv=csv, empty="nothing was counted")
+    _print_lines(found["items"], wide=wide, csv=csv, empty="nothing was counted")
     # The allowance is for the whole month, and `earned` is the part of it that has accrued so far.
     if pool := found.get("traffic_pool"):
         sent, allowance, earned = (format_traffic(pool[f"{name}_bytes"]) for name in ("sent", "allowance", "earned"))
@@ -217,7 +217,7 @@ def _print_adopted(found: Iterable[Mapping[str, Any]], *, json: bool, wide: bool
     )
 
 
-def _print(
+def _print_lines(
     found: Iterable[Mapping[str, Any]],
     *,
     before: Sequence[str] = (),

@@ -77,7 +77,8 @@ def outages(
 def _totals(client: ApiClient, sorted_outages: Sequence[Mapping[str, Any]]) -> Iterator[dict[str, Any]]:
     """Yield each instance's downtime, uptime and cost. The outages must be sorted by customer and then by instance."""
     for (owner, month), owner_outages in groupby(sorted_outages, itemgetter("owner", "month")):
-        month_ms = calendar.monthrange(*map(int, month.split("-")))[1] * 86_400_000
+        _, days = calendar.monthrange(*map(int, month.split("-")))
+        month_ms = days * 86_400_000
         costs = client.get("/v1/ledger/costs", owner=owner, month=month)
         billed: dict[str, Decimal] = defaultdict(Decimal)
         for item in costs["items"]:
@@ -87,7 +88,8 @@ def _totals(client: ApiClient, sorted_outages: Sequence[Mapping[str, Any]]) -> I
             down_ms = sum(outage["duration_ms"] for outage in instance_outages)
             # Rounded down, so that an uptime just below a promised one does not look as if it met it.
             uptime = (Decimal(100 * (month_ms - down_ms)) / month_ms).quantize(Decimal("0.001"), ROUND_DOWN)
-            yield {key: instance_outages[-1][key] for key in ("owner", "name", "instance_id", "reference", "month")} | {
+            latest = instance_outages[-1]
+            yield {key: latest[key] for key in ("owner", "name", "instance_id", "reference", "month")} | {
                 "outages": len(instance_outages),
                 "duration_ms": down_ms,
                 "uptime_percent": uptime,

@@ -219,10 +219,10 @@ def _show(quote: Mapping[str, Any], *, json: bool, with_change: bool = False) ->
         rows.append(["change", "", *(f"{amount:+f}" for amount in changes)])
     output.print_table(["item", "quantity", f"{currency}/hour", f"{currency}/month"], rows, wide=True, empty="")
     for rate in quote["usage"]:
-        output.console.print(_usage(rate, currency), markup=False)
+        output.console.print(_describe_usage_rate(rate, currency), markup=False)
 
 
-def _usage(rate: Mapping[str, Any], currency: str) -> str:
+def _describe_usage_rate(rate: Mapping[str, Any], currency: str) -> str:
     """Describe a rate that is billed by usage: either stored backups or outgoing traffic."""
     price = rate["price"] and f"{rate['price']} {currency}"
     if rate["kind"] == "backup":

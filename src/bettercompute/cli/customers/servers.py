@@ -86,11 +86,12 @@ def restart(name: _Name, api: Api = None, json: Json = False) -> None:
 @app.command()
 def console(name: _Name, api: Api = None, json: Json = False) -> None:
     """Show a server's serial console, for 10 minutes or until Ctrl-C. It takes no input."""
-    client, decoder = ApiClient.from_environment(api), codecs.getincrementaldecoder("utf-8")("replace")
+    client = ApiClient.from_environment(api)
+    decoder = codecs.getincrementaldecoder("utf-8")("replace")  # a character may be split between two chunks
     request = client.post(path_of("servers", name, "console"), {})
     path = path_of("servers", name, "requests", request["request_id"])
     output.note(f"the serial console of {name}; Ctrl-C leaves it")
-    # `output` is one page of console chunks. After the request has ended, read on until a page is empty.
+    # `request["output"]` is one page of console chunks. After the request has ended, read on until a page is empty.
     while request["state"] in _UNDER_WAY or request["output"]:
         time.sleep(0 if request["output"] else _CONSOLE_PAUSE_S)
         request = retry_unavailable(partial(client.get, path, from_offset=request["next_offset"]))
