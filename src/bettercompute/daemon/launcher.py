@@ -109,7 +109,8 @@ def launch(arguments: Sequence[str]) -> Launch:
     switch = read_switch(folder)
     if switch is None or switch.installed != installed.build or not _is_trusted(folder):
         return installed
-    trial, now_ms = switch.trial, SystemClock().now_ms()
+    trial = switch.trial
+    now_ms = SystemClock().now_ms()
     # `_execute` returns only if the release is "" (the installed `bcd`) or cannot be executed.
     if trial is None:
         _execute(folder, replace(installed, release=switch.release), arguments)

@@ -83,7 +83,8 @@ class LogSpool:
 
     def _add_long(self, source: BinaryIO, chunk: bytes) -> None:
         """Add a line that is too long for memory: search it in chunks, then read it again if it matches."""
-        start, size = source.tell() - len(chunk), len(chunk)
+        size = len(chunk)
+        start = source.tell() - size
         matches = self.contains in chunk
         while chunk and not chunk.endswith(b"\n"):
             if self.stopped:
@@ -149,7 +150,8 @@ class LastLines:
             self._seek_to_tail(source)
         while not self.stopped and (line := source.readline(LINE_MAX_BYTES)):
             # Of an overlong line only the first chunk is kept, but all chunks are searched.
-            matches, chunk = self.contains in line, line
+            matches = self.contains in line
+            chunk = line
             while len(chunk) == LINE_MAX_BYTES and not chunk.endswith(b"\n") and not self.stopped:
                 overlap = chunk[len(chunk) - len(self.contains) :]
                 chunk = source.readline(LINE_MAX_BYTES)
@@ -251,7 +253,7 @@ def _open_without_symlinks(folder: str, names: Sequence[str], *, shown: str) -> 
         if not stat.S_ISREG(mode):
             raise Unreadable(shown, MALFORMED, "not a regular file")
         file = os.fdopen(descriptor, "rb")
-        descriptor = -1
+        descriptor = -1  # the file owns it now
     except OSError as error:
         if error.errno == errno.ELOOP:
             raise Unreadable(shown, MALFORMED, "a symbolic link, which is not followed") from None

@@ -19,10 +19,10 @@ _TRACEBACKS = structlog.processors.ExceptionRenderer(structlog.tracebacks.Except
 def set_up(settings: LogSettings, *, stream: TextIO | None = None) -> None:
     """Configure the log; may be called again with another level or format."""
     out = logs_stream.standard_error() if stream is None else stream
-    text = settings.format == "text" or (settings.format == "auto" and out.isatty())
+    is_text = settings.format == "text" or (settings.format == "auto" and out.isatty())
     renderer: structlog.typing.Processor = (
         structlog.dev.ConsoleRenderer(colors=out.isatty(), exception_formatter=structlog.dev.plain_traceback)
-        if text
+        if is_text
         else structlog.processors.JSONRenderer()
     )
     structlog.configure(
@@ -31,14 +31,14 @@ def set_up(settings: LogSettings, *, stream: TextIO | None = None) -> None:
             structlog.processors.add_log_level,
             _without_none,
             structlog.processors.TimeStamper(fmt="iso", utc=True),
-            *([] if text else [_TRACEBACKS]),
+            *([] if is_text else [_TRACEBACKS]),
             renderer,
         ],
         wrapper_class=structlog.make_filtering_bound_logger(LEVELS[settings.level]),
         logger_factory=structlog.WriteLoggerFactory(file=out),
         cache_logger_on_first_use=False,
     )
-    libraries.forward_records()
+    libraries.forward_records()  # what libraries write through `logging` goes into this log too
 
 
 def _without_none(_: object, __: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:

@@ -90,7 +90,7 @@ async def join_here(request: JoinRequest) -> Rejoined:
         elif existing is not None:
             if isinstance(existing.key, TpmKey):  # the key is lost if the board was replaced or the TPM cleared
                 await asyncio.to_thread(existing.key.check)
-            return JoinedBefore(**asdict(rejoined(existing)))
+            return JoinedBefore(**asdict(rejoined(existing)))  # `rejoined` only describes the identity
     try:
         with _locked(config.state_dir, make=True):
             identity = await join_with(
@@ -172,14 +172,14 @@ def check_journal(state_dir: Path) -> dict[str, object]:
             contents = _checked_copy(path)
         except JournalDamagedError as damage:
             return {"sound": False, "file": str(path), "why": str(damage)}
-        unfinished = sum(1 for entry in contents.commands if not entry.done)
+        unfinished = sum(1 for command in contents.commands if not command.done)
         return {
             "sound": True,
             "file": str(path),
             "journal_id": contents.meta.journal_id,
             "commands": contents.meta.commands,
             "unfinished_commands": unfinished,
-            "results_not_acked": sum(1 for entry in contents.commands if entry.done and not entry.acked),
+            "results_not_acked": sum(1 for command in contents.commands if command.done and not command.acked),
             "events_not_acked": contents.meta.events,
             "bytes": path.stat().st_size,
         }

@@ -172,7 +172,8 @@ class NodeRuntime:
         self._parts = parts
         self._journal = journal
         self._boot_id = boot_id
-        documents, clock = journal.contents.documents, parts.world.clock
+        documents = journal.contents.documents
+        clock = parts.world.clock
         self.identity = IdentityRotator(
             identity,
             IdentityParts(
@@ -211,6 +212,7 @@ class NodeRuntime:
         )
         self.link.on_serving_ca = self._store_serving_ca
         self.connection = ConnectionStatus(since_ms=clock.now_ms())
+        # `start` makes the attributes that are only declared here.
         self.driver: Driver
         self.executor: Executor
         self.secrets: SecretClient
@@ -316,9 +318,9 @@ class NodeRuntime:
 
     async def close(self) -> None:
         """End programs, tasks, stream and status socket, in this order. The caller closes the journal."""
-        self._journal.stop_waiting()
+        self._journal.stop_waiting()  # a write that waits for disk space would delay the shutdown
         try:
-            if self._tasks:
+            if self._tasks:  # `start` has finished
                 await asyncio.gather(self.executor.close(), self.tunnels.close())
                 for task in self._tasks:
                     task.cancel()
@@ -370,7 +372,7 @@ class NodeRuntime:
             certificate_not_after_ms=identity.not_after_ms,
             applied_generation=self.spec.desired.applied_generation,
             running_commands=self.executor.running_ids,
-            unacked_results=sum(1 for entry in state.entries.values() if entry.done),
+            unacked_results=sum(1 for command in state.entries.values() if command.done),
             unacked_events=state.last_event_seq - state.acked_event_seq,
             journal_id=state.journal_id,
             journal_bytes=self._journal.disk_bytes(),
@@ -415,7 +417,8 @@ class NodeRuntime:
             other_work=lambda: [*(f"unit host.{name}" for name in sorted(self._busy_units)), *self.tunnels.names()],
         )
         handlers = load_handlers(dependencies) if self._parts.handlers is None else self._parts.handlers
-        extra_handlers = [make(dependencies) for make in self._parts.real_handlers]
+        if extra_handlers := [make(dependencies) for make in self._parts.real_handlers]:
+            handlers = {**handlers, **{handler.kind: handler for handler in extra_handlers}}
         return Executor(
             ExecutorParts(
                 dependencies=dependencies,
@@ -428,7 +431,7 @@ class NodeRuntime:
                 secret=self._secret,
                 forkserver=self._forkserver,
             ),
-            {**handlers, **{handler.kind: handler for handler in extra_handlers}} if extra_handlers else handlers,
+            handlers,
         )
 
     def _make_tunnels(self, space: str) -> Tunnels:
@@ -594,10 +597,10 @@ class NodeRuntime:
     def _needs_devices(self, config: DaemonConfig) -> bool:
         return bool(
             self._parts.device_ports
-            or config.devices.pretend
+            or config.devices.pretend  # simulated GPUs
             or has_gpus(self.inventory.sections)
             # A node acts only on GPU assignments that have a timestamp.
-            or any(entry.changed_at_ms for entry in self.spec.desired.devices.assignments)
+            or any(assignment.changed_at_ms for assignment in self.spec.desired.devices.assignments)
             # The folder exists if the part has stored state here before.
             or os.access(config.state_dir / DEVICES_FOLDER, os.F_OK)
         )
@@ -648,11 +651,11 @@ class NodeRuntime:
 
     def _lease_time_ms(self) -> int:
         """Return the estimate of server time by which leases expire."""
-        clock, host = self.driver.state.clock, self._parts.world.clock
-        session_ms = session_clock.session_time(clock, now_ms=host.monotonic_ms())
+        clock, host_clock = self.driver.state.clock, self._parts.world.clock
+        session_ms = session_clock.session_time(clock, now_ms=host_clock.monotonic_ms())
         # Until this process has had a session, the session clock lags by the time that bcd was down. The host's clock
         # is then a lower bound, so that an expired lease does not become valid again.
-        return session_ms if clock.session_ms is not None else max(session_ms, host.now_ms())
+        return session_ms if clock.session_ms is not None else max(session_ms, host_clock.now_ms())
 
     def _make_site(self) -> OptionalPart:
         from bettercompute.daemon.site.part import SiteDependencies, SitePart
@@ -696,7 +699,7 @@ class NodeRuntime:
             self._instances.measure_soon()
 
     def _instances_changed(self) -> None:
-        self.conditions.changed()
+        self.conditions.changed()  # requests a status report
         if self._devices is not None:
             self._devices.guests_changed()
 
@@ -757,14 +760,14 @@ class NodeRuntime:
 
     async def _end_upgrade(self, releases: Releases, command_id: str) -> None:
         """Complete the upgrade command once this version has held a session for long enough."""
-        entry = self.driver.state.entries.get(command_id)
+        command = self.driver.state.entries.get(command_id)
         await releases.complete_trial(
             # `upgrade_only`: the control plane finds this version too old for any command but an upgrade.
             holds=lambda: self.driver.state.phase is StreamPhase.LIVE and not self.driver.state.upgrade_only,
             why_not=lambda: "" if self.connection.state == "starting" else self.connection.reason,
             for_s=self._parts.config.value.update.trial_s,
         )
-        previous_version = "" if entry is None else entry.start_version
+        previous_version = "" if command is None else command.start_version
         result = messages.DaemonUpgradeResult(previous_version=previous_version, version=__version__)
         self.driver.submit(
             HandlerFinished(
@@ -792,7 +795,9 @@ class NodeRuntime:
 
     def _advertised(self) -> Advertised:
         """Return what the node announces in Hello, the first message of its next session."""
-        sections, spec, config = self.inventory.sections, self.spec.desired.held, self._parts.config.value
+        sections = self.inventory.sections
+        spec = self.spec.desired.held
+        config = self._parts.config.value
         names = [
             *capabilities(sections, config.reboot, by_websocket=bool(config.websocket.url)),
             SPEC_ALLOW,

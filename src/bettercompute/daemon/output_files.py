@@ -59,7 +59,8 @@ class OutputFiles:
                 with contextlib.suppress(FileNotFoundError):  # a concurrent prune has deleted it
                     found.append((path.stat(), path))
         total_bytes = 0
-        for status, path in sorted(found, key=lambda item: -item[0].st_mtime_ns):
+        newest_first = sorted(found, key=lambda item: -item[0].st_mtime_ns)
+        for status, path in newest_first:
             total_bytes += max(status.st_size, OUTPUT_PIECE_BYTES // 4)  # a minimum size limits the file count
             if total_bytes > FOLDER_BYTES_MAX or status.st_mtime * 1000 < now_ms - OUTPUT_KEPT_MS:
                 with contextlib.suppress(OSError):
@@ -123,14 +124,14 @@ class OutputFile:
     def _write_chunk(self) -> None:
         chunk = self._unwritten[:OUTPUT_PIECE_BYTES]
         del self._unwritten[:OUTPUT_PIECE_BYTES]
-        if self._append(chunk):
+        if self._try_append(chunk):
             self._hashes.append(hashlib.sha256(chunk).digest())
             self._kept_bytes += len(chunk)
         else:
             self._cut_by = "disk"
             self._unwritten.clear()
 
-    def _append(self, chunk: bytearray) -> bool:
+    def _try_append(self, chunk: bytearray) -> bool:
         try:
             self._path.parent.mkdir(mode=0o700, exist_ok=True)
             if shutil.disk_usage(self._path.parent).free < DISK_FREE_BYTES_MIN:

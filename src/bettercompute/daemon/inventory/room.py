@@ -20,13 +20,14 @@ def x86_level(root: HostRoot) -> int:
 
 def host_room(root: HostRoot) -> messages.HostRoom:
     """Return the host's CPUs, memory and huge pages. Blocks: call it in a thread."""
-    found = memory.collect(root)
-    room = messages.HostRoom(memory_bytes=min(found.total_bytes, found.cgroup_limit_bytes or found.total_bytes))
+    ram = memory.collect(root)
+    capacity = messages.HostRoom(memory_bytes=min(ram.total_bytes, ram.cgroup_limit_bytes or ram.total_bytes))
     online = Findings(root).optional("sys/devices/system/cpu/online")
-    for node in found.numa_nodes or [messages.NumaNode(cpus=online, huge_pages=found.huge_pages)]:
+    # A kernel without NUMA lists no nodes. Then the whole host counts as node 0.
+    for node in ram.numa_nodes or [messages.NumaNode(cpus=online, huge_pages=ram.huge_pages)]:
         if node.cpus:
-            room.processors.add(numa_node=node.number, cpus=node.cpus)
+            capacity.processors.add(numa_node=node.number, cpus=node.cpus)
         for pages in filter(lambda pages: pages.reserved, node.huge_pages):
-            room.huge_pages.add(size_bytes=pages.size_bytes, count=pages.reserved, numa_node=node.number)
-    room.processors.sort(key=lambda processors: processors.numa_node)
-    return room
+            capacity.huge_pages.add(size_bytes=pages.size_bytes, count=pages.reserved, numa_node=node.number)
+    capacity.processors.sort(key=lambda processors: processors.numa_node)
+    return capacity

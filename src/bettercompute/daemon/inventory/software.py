@@ -139,7 +139,8 @@ def _version(versions: dict[str, str], package: str) -> str:
     """Return a package's version. If a pattern matches several packages, use the last by name."""
     if "*" not in package:
         return versions.get(package, "")
-    return versions.get(max(fnmatch.filter(versions, package), default=""), "")
+    last_match = max(fnmatch.filter(versions, package), default="")
+    return versions.get(last_match, "")
 
 
 def _programs(findings: Findings, versions: dict[str, str]) -> Iterator[messages.Program]:

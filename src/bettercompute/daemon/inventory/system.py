@@ -59,9 +59,9 @@ def collect(root: HostRoot) -> messages.SystemInventory:
         boot_id=findings.expected("proc/sys/kernel/random/boot_id"),
         uefi=root.exists("sys/firmware/efi"),
     )
-    _dmi(findings, section)
+    _fill_dmi(findings, section)
     section.virtualization = virtualization(findings, vendor=section.vendor, product=section.product)
-    _security(findings, section)
+    _fill_secure_boot_tpm_and_bmc(findings, section)
     section.unreadable.extend(findings.unreadable())
     return section
 
@@ -117,7 +117,7 @@ def virtualization(findings: Findings, *, vendor: str, product: str) -> str:
     return UNNAMED_HYPERVISOR if "hypervisor" in fields(flags) else ""
 
 
-def _dmi(findings: Findings, section: messages.SystemInventory) -> None:
+def _fill_dmi(findings: Findings, section: messages.SystemInventory) -> None:
     if not findings.root.exists(DMI):
         findings.gap(f"/{DMI}", NOT_FOUND, "this machine's firmware has no DMI table")
         # Embedded boards have this in the device tree instead of DMI.
@@ -140,7 +140,7 @@ def _dmi(findings: Findings, section: messages.SystemInventory) -> None:
     section.bios_date = findings.firmware(f"{DMI}/bios_date")
 
 
-def _security(findings: Findings, section: messages.SystemInventory) -> None:
+def _fill_secure_boot_tpm_and_bmc(findings: Findings, section: messages.SystemInventory) -> None:
     if section.uefi:
         try:
             # Four bytes of attributes, then the value.

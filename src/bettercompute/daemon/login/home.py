@@ -24,6 +24,6 @@ def ordinary_home(entry: pwd.struct_passwd, *, home: Path = _HOME) -> str:
         return entry.pw_dir
     with contextlib.suppress(OSError):  # a full or read-only disk must not prevent a login
         home.mkdir(0o700, exist_ok=True)
-        if home.lstat().st_uid == 0:
+        if home.lstat().st_uid == 0:  # bcd has just made it as root
             os.chown(home, entry.pw_uid, entry.pw_gid, follow_symlinks=False)
     return str(home) if home.is_dir() else "/"

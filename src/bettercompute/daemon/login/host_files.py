@@ -19,7 +19,7 @@ _ENVIRONMENT_FILES: Final = ("etc/environment", "etc/locale.conf", "etc/default/
 # The PAM configuration of sshd, and the files that distributions include in it.
 _PAM_FILES: Final = ("sshd", "common-session", "password-auth", "postlogin")
 _FILE_BYTES_MAX: Final = 1 << 20
-_KERNEL_FILES_MAX: Final = 1 << 20
+_DEFAULT_NR_OPEN: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,7 +41,7 @@ def read_login_settings(account: Account, *, root: Path = Path("/")) -> LoginSet
         account,
         # Debian and its descendants patch pam_limits so that `*` and group lines do not apply to root.
         root_by_name_only=(root / "etc/debian_version").exists(),
-        files_max=int(_text(root / "proc/sys/fs/nr_open") or _KERNEL_FILES_MAX),
+        files_max=int(_text(root / "proc/sys/fs/nr_open") or _DEFAULT_NR_OPEN),
     )
     return LoginSettings(
         environment=parse_environment("\n\n".join(_text(root / name) for name in _ENVIRONMENT_FILES)),

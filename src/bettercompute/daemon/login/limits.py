@@ -84,7 +84,8 @@ def parse_limits(
     for line in text.split("\n"):
         domain, *fields = line.partition("#")[0].split() or [""]
         rank = _rank(domain, account)
-        if not rank or (root_by_name_only and account.uid == 0 and rank is not _Rank.USER):
+        is_root_exempt = root_by_name_only and account.uid == 0 and rank is not _Rank.USER
+        if rank is _Rank.NO_MATCH or is_root_exempt:
             continue
         if fields == ["-"] and rank is not _Rank.EVERYONE:  # exempts the domain from all limits
             return (), None

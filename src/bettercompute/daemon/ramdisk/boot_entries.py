@@ -52,6 +52,7 @@ class BootEntries:
             entries=dict(_ENTRY.findall(text)),
             order=tuple(filter(None, values.get("BootOrder", "").split(","))),
             current=values.get("BootCurrent", ""),
+            # An active entry has a `*` after its number.
             inactive=frozenset(re.findall(r"^Boot([0-9A-F]{4}) ", text, re.MULTILINE)),
         )
 
@@ -101,7 +102,9 @@ async def find_loader(context: HandlerContext, disk: Path, partition: Partition)
     with contextlib.suppress(HandlerFailed):  # `EFI_LOADER` boots the system too
         listing = await run_tool(context, "mdir", "-i", volume, "-/", "-a", "-b", "::/EFI")
         files = {path.lower(): path for path in listing.splitlines()}
-        for path in filter(_SHIM_LIST.fullmatch, files if _SHIM_FALLBACK in files else ()):
+        if _SHIM_FALLBACK not in files:
+            return EFI_LOADER
+        for path in filter(_SHIM_LIST.fullmatch, files):
             text = (await run_tool(context, "mtype", "-i", volume, path)).replace("\0", "")  # ASCII in UTF-16
             line = _SHIM_LINE.match(text)
             if line and (loader := files.get(f"{PurePosixPath(path).parent}/{line[1].lower()}")):

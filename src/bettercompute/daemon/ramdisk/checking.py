@@ -75,7 +75,8 @@ async def check(
     # The serial console test: print a marker that is looked for on the BMC's console, and check nothing else.
     if payload.print_mark:
         await _print_until_cancelled(context, checks.console_mark(payload.workflow_id))
-    tools, burn_in_ms = _Tools(context, machine.root), min(payload.burn_in_ms, checks.BURN_IN_MS_MAX)
+    tools = _Tools(context, machine.root)
+    burn_in_ms = min(payload.burn_in_ms, checks.BURN_IN_MS_MAX)
     if burn_in_ms and not (machine.root.exists(_STRESS) and machine.root.exists(_FIO)):
         why = (
             "a simulated machine has none"
@@ -141,9 +142,9 @@ async def _smart_devices(tools: _Tools, disks: Sequence[FoundDisk]) -> list[_Sma
     """Return the disks to query, including the member disks of hardware RAID volumes."""
     devices = [_SmartDevice(str(disk), (str(disk.path),)) for disk in disks]
     serials = {disk.facts.serial for disk in disks}
-    for path, kind in smart.raid_members(_text((await tools.run(_SMARTCTL, "--json", "--scan")).stdout)):
+    for path, kind in smart.raid_members(_decoded((await tools.run(_SMARTCTL, "--json", "--scan")).stdout)):
         arguments = (f"--device={kind}", path)
-        serial = smart.read(_text((await tools.run(_SMARTCTL, "--json", "--info", *arguments)).stdout)).serial
+        serial = smart.read(_decoded((await tools.run(_SMARTCTL, "--json", "--info", *arguments)).stdout)).serial
         if not serial or serial not in serials:  # a controller lists the disks that it passes through, too
             devices.append(_SmartDevice(f"{serial or path} ({kind})", arguments))
     return devices
@@ -156,10 +157,10 @@ async def _health(tools: _Tools, devices: Sequence[_SmartDevice]) -> list[smart.
     timed_out = [index for index, outcome in enumerate(outcomes) if outcome.timed_out]
     for index in timed_out[:_RETRIED_DISKS_MAX]:
         outcomes[index] = await query(*devices[index].arguments)
-    found = [smart.TIMED_OUT if outcome.timed_out else smart.read(_text(outcome.stdout)) for outcome in outcomes]
+    found = [smart.TIMED_OUT if outcome.timed_out else smart.read(_decoded(outcome.stdout)) for outcome in outcomes]
     for index, device in enumerate(devices):
-        if found[index].is_scsi:
-            with_defects = smart.read(_text((await query("--log=defects", *device.arguments)).stdout))
+        if found[index].is_scsi:  # query it again, with its log of pending defects
+            with_defects = smart.read(_decoded((await query("--log=defects", *device.arguments)).stdout))
             if not with_defects.unknown:  # `unknown` says why a disk has reported no health
                 found[index] = with_defects
     return found
@@ -184,13 +185,14 @@ async def _check_purge(context: HandlerContext, machine: Machine, disk: FoundDis
 
 async def _burn_in(tools: _Tools, disks: Sequence[FoundDisk], *, duration_ms: int) -> list[Check]:
     async def load() -> list[Check]:
-        reads = (_read(tools, disk, duration_ms) for disk in disks if disk.facts.size_bytes)
-        return list(await asyncio.gather(_stress(tools, duration_ms), *reads))
+        reads = (_stress_disk(tools, disk, duration_ms) for disk in disks if disk.facts.size_bytes)
+        return list(await asyncio.gather(_stress_cpus_and_memory(tools, duration_ms), *reads))
 
     log_before = await _kernel_log(tools)
     nvidia, amd = await run_blocking(lambda: (_gpus(tools.root, _NVIDIA_GPUS), _gpus(tools.root, _AMD_GPUS)))
     verdicts = await run_with_background(load(), _count_down(tools.context, duration_ms))
-    nvidia_verdict = _fail_on_xid(await _test_gpus(tools, nvidia), await _kernel_log(tools) or "")
+    nvidia_verdict = await _test_gpus(tools, nvidia)
+    nvidia_verdict = _fail_on_xid(nvidia_verdict, await _kernel_log(tools) or "")
     if nvidia or nvidia_verdict.outcome == Outcome.FAILED:  # the only GPU may have left the bus before the load
         verdicts.append(await _fail_if_off_bus(tools, nvidia_verdict, nvidia))
     if amd:
@@ -206,7 +208,7 @@ async def _count_down(context: HandlerContext, duration_ms: int) -> None:
         await asyncio.sleep(min(left_ms, _PROGRESS_MS) / 1000)
 
 
-async def _stress(tools: _Tools, duration_ms: int) -> Check:
+async def _stress_cpus_and_memory(tools: _Tools, duration_ms: int) -> Check:
     # All memory workers together use 85%. The rest of the memory is for the ramdisk, which has no swap.
     workers = ("--cpu", "0", "--vm", "0", "--vm-bytes", "85%", "--vm-keep", "--verify")
     outcome = await tools.run(
@@ -215,11 +217,11 @@ async def _stress(tools: _Tools, duration_ms: int) -> Check:
         wrapper=("nice", "-n", "19"),  # the daemon must keep its session
     )
     return burn_in.stress_verdict(
-        outcome.exit_code, _text(outcome.stdout + outcome.stderr), timed_out=outcome.timed_out
+        outcome.exit_code, _decoded(outcome.stdout + outcome.stderr), timed_out=outcome.timed_out
     )
 
 
-async def _read(tools: _Tools, disk: FoundDisk, duration_ms: int) -> Check:
+async def _stress_disk(tools: _Tools, disk: FoundDisk, duration_ms: int) -> Check:
     job = ("--name=burn-in", f"--filename={disk.path}", "--rw=read", "--bs=1M", "--direct=1", "--ioengine=libaio")
     outcome = await tools.run(
         *(_FIO, "--readonly", "--output-format=json", *job, "--iodepth=8", "--time_based"),
@@ -227,7 +229,11 @@ async def _read(tools: _Tools, disk: FoundDisk, duration_ms: int) -> Check:
         timeout_ms=duration_ms + _WIND_DOWN_MS,
     )
     return burn_in.disk_read_verdict(
-        str(disk), outcome.exit_code, _text(outcome.stdout), errors=_text(outcome.stderr), timed_out=outcome.timed_out
+        str(disk),
+        outcome.exit_code,
+        _decoded(outcome.stdout),
+        errors=_decoded(outcome.stderr),
+        timed_out=outcome.timed_out,
     )
 
 
@@ -253,8 +259,8 @@ async def _test_gpus(tools: _Tools, gpus: Mapping[str, str]) -> Check:
 
     outcome = await run_with_background(diagnose(), serve())
     return burn_in.gpu_verdict(
-        _text(outcome.stdout),
-        errors=_text(outcome.stderr),
+        _decoded(outcome.stdout),
+        errors=_decoded(outcome.stderr),
         timed_out=outcome.timed_out,
         gpus=gpus,
         log=await _kernel_log(tools) or "",
@@ -263,7 +269,7 @@ async def _test_gpus(tools: _Tools, gpus: Mapping[str, str]) -> Check:
 
 async def _fail_if_off_bus(tools: _Tools, verdict: Check, gpus: Mapping[str, str]) -> Check:
     """Fail the verdict if a GPU has left the bus. A hot-plug port removes it from sysfs, so no test would notice."""
-    if gone := sorted(gpus.keys() - await run_blocking(lambda: _entries(tools.root, _PCI))):
+    if gone := sorted(gpus.keys() - await run_blocking(lambda: _entries_or_empty(tools.root, _PCI))):
         message = f"{checks.join_first_sentences(gone)} has left the bus during the burn-in: reseat or replace that GPU"
         return verdict._replace(outcome=Outcome.FAILED, reason="gpu-dead", message=message)
     return verdict
@@ -302,7 +308,7 @@ async def _start_fabric(tools: _Tools, gpus: Mapping[str, str]) -> tuple[str, st
     # The command returns once Fabric Manager's daemon runs, in a session of its own.
     outcome = await tools.run(*command, timeout_ms=_FABRIC_MS)
     if outcome.exit_code:
-        last_output = burn_in.output_tail(_text(outcome.stdout + outcome.stderr))
+        last_output = burn_in.output_tail(_decoded(outcome.stdout + outcome.stderr))
         return (
             checks.INCOMPLETE,
             f"Fabric Manager has not started ({last_output}): check that it has the driver's version",
@@ -316,51 +322,53 @@ async def _start_fabric(tools: _Tools, gpus: Mapping[str, str]) -> tuple[str, st
 
 async def _kernel_log(tools: _Tools) -> str | None:
     outcome = await tools.run(_DMESG)
-    return None if outcome.exit_code else _text(outcome.stdout)
+    return None if outcome.exit_code else _decoded(outcome.stdout)
 
 
 def _gpus(root: HostRoot, kinds: tuple[str, ...]) -> dict[str, str]:
     """Return the PCI device id (the model) of each GPU of these kinds, by its PCI address."""
     device_ids = {}
-    for address in _entries(root, _PCI):
+    for address in _entries_or_empty(root, _PCI):
         folder = f"{_PCI}/{address}"
-        vendor, class_code = _file(root, f"{folder}/vendor"), _file(root, f"{folder}/class")
+        vendor, class_code = _text_or_empty(root, f"{folder}/vendor"), _text_or_empty(root, f"{folder}/class")
         if f"{vendor} {class_code}".startswith(kinds):
-            device_ids[address] = _file(root, f"{folder}/device")
+            device_ids[address] = _text_or_empty(root, f"{folder}/device")
     return device_ids
 
 
 def _ecc_errors(root: HostRoot) -> Mapping[str, int] | None:
-    """Return the errors of each memory module, or of its controller if that cannot tell the module."""
+    """Return the errors of each memory module, or else of its controller. None: the machine counts no ECC errors."""
 
     def count(prefix: str) -> int:
         # EDAC counts corrected (ce) and uncorrected (ue) errors.
-        return sum(int(text) for kind in ("ce", "ue") if (text := _file(root, f"{prefix}{kind}_count")).isdecimal())
+        return sum(
+            int(text) for kind in ("ce", "ue") if (text := _text_or_empty(root, f"{prefix}{kind}_count")).isdecimal()
+        )
 
     errors: dict[str, int] = {}
-    controllers = [name for name in _entries(root, _EDAC) if root.exists(f"{_EDAC}/{name}/ce_count")]
+    controllers = [name for name in _entries_or_empty(root, _EDAC) if root.exists(f"{_EDAC}/{name}/ce_count")]
     for controller in controllers:
         folder = f"{_EDAC}/{controller}"
         modules = {
-            _file(root, f"{folder}/{name}/dimm_label") or f"{controller}/{name}": found
-            for name in _entries(root, folder)
+            _text_or_empty(root, f"{folder}/{name}/dimm_label") or f"{controller}/{name}": found
+            for name in _entries_or_empty(root, folder)
             if name.startswith(("dimm", "rank")) and (found := count(f"{folder}/{name}/dimm_"))
         }
         errors |= modules or {f"the memory of controller {controller}": count(f"{folder}/")}
     return errors if controllers else None
 
 
-def _entries(root: HostRoot, path: str) -> list[str]:
+def _entries_or_empty(root: HostRoot, path: str) -> list[str]:
     with contextlib.suppress(Unreadable):
         return root.entries(path)
     return []
 
 
-def _file(root: HostRoot, path: str) -> str:
+def _text_or_empty(root: HostRoot, path: str) -> str:
     with contextlib.suppress(Unreadable):
         return root.text(path)
     return ""
 
 
-def _text(output: bytes) -> str:
+def _decoded(output: bytes) -> str:
     return output.decode(errors="replace")

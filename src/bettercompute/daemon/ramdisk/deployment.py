@@ -103,6 +103,7 @@ async def check_image(machine: Machine, targets: Sequence[messages.DiskTarget]) 
     async with open_image(machine.boot.image_url, manifest) as image:
         head = bytes(await image.read(MIB)).ljust(MIB, b"\0")
     head, _ = _checked_table(machine, head, manifest, disks, await _other_volumes(machine, disks))
+    # This raises unless the image and the largest possible CIDATA fit on the disks.
     image_checks.fitting_layout(head, manifest, disks, cidata_bytes=largest_file_system_bytes(machine), guid=bytes(16))
 
 
@@ -114,7 +115,7 @@ def _checked_table(
     volumes_by_other_disk: Mapping[str, set[str]],
 ) -> tuple[bytes, Table]:
     """Return the first MiB converted to the sector size of these disks if necessary, and its partition table."""
-    image_checks.bootable_table(head, manifest, uefi=machine.uefi)
+    image_checks.bootable_table(head, manifest, uefi=machine.uefi)  # raises unless this firmware can boot the image
     head = image_checks.adapted_head(head, manifest, disks, uefi=machine.uefi)
     image_checks.check_unique(manifest, volumes_by_other_disk)
     table = read_table(lambda offset, length: head[offset : offset + length])
@@ -172,7 +173,8 @@ async def _write(context: HandlerContext, machine: Machine, plan: _Plan) -> None
 
 
 async def _write_contents(context: HandlerContext, writer: DiskWriter, plan: _Plan) -> None:
-    offset, percent = MIB, -1
+    offset = MIB  # the head has been read already, and `make_bootable` writes it last
+    percent = -1
     while chunk := await plan.image.read():
         _check_cancelled(context)
         await run_blocking(partial(writer.write, offset, chunk))
@@ -195,7 +197,8 @@ async def _write_contents(context: HandlerContext, writer: DiskWriter, plan: _Pl
 async def _copy(path: Path, writer: DiskWriter, *, to: int) -> None:
     with await run_blocking(lambda: path.open("rb")) as file:
         while data := file.read(_COPY_CHUNK_BYTES):
-            await run_blocking(partial(writer.write_checked, to + file.tell() - len(data), data))
+            offset = to + file.tell() - len(data)
+            await run_blocking(partial(writer.write_checked, offset, data))
 
 
 async def _set_boot_entries(

@@ -24,13 +24,12 @@ async def remake(
     # The volume id (4 bytes, little-endian) is at byte 39 in FAT12 and FAT16, and at 67 in FAT32. The label (11 bytes)
     # follows it. FAT32 is recognized by a 0 in the 16-bit field for the FAT's size, at byte 22.
     id_offset = 39 if any(boot_sector[22:24]) else 67
-    volume_id, label = (
-        boot_sector[id_offset : id_offset + 4][::-1].hex(),
-        boot_sector[id_offset + 4 : id_offset + 15].decode("latin-1").rstrip(),
-    )
+    volume_id = boot_sector[id_offset : id_offset + 4][::-1].hex()
+    label = boot_sector[id_offset + 4 : id_offset + 15].decode("latin-1").rstrip()
     label_options = ("-n", label) if label.isascii() and label.isprintable() and label not in {"", "NO NAME"} else ()
     size_kib = str(partition.size_bytes // 1024)
     await run_tool(context, "mkfs.vfat", "-S", str(sector_bytes), "-i", volume_id, *label_options, "-C", to, size_kib)
+    # For mtools, `DISK@@OFFSET` is the volume at that byte, and `::` is its root folder.
     with tempfile.TemporaryDirectory(dir=to.parent) as folder:
         await run_tool(context, "mcopy", "-s", "-Q", "-i", f"{disk.path}@@{partition.start_bytes}", "::*", folder)
         await run_tool(context, "mcopy", "-s", "-Q", "-i", to, *await run_blocking(lambda: _files(folder)), "::")

@@ -116,9 +116,10 @@ def clearing(context: HandlerContext, machine: Machine, disk: FoundDisk) -> Meth
         return method(name="write-zeroes", run=_long_running(context, *punch, disk.path))
     # The kernel lets the disk zero itself if it can, and else writes the zeroes. blkdiscard can be stopped only
     # between two steps.
-    limit = Findings(machine.root).number(f"{BLOCK}/{disk.facts.name}/queue/write_zeroes_max_bytes", largest=MAX_COUNT)
+    limit_file = f"{BLOCK}/{disk.facts.name}/queue/write_zeroes_max_bytes"
+    can_zero_itself = bool(Findings(machine.root).number(limit_file, largest=MAX_COUNT))
     zero = _long_running(context, "blkdiscard", "--zeroout", "--step", "1GiB", disk.path)
-    return method(name="write-zeroes" if limit else "overwrite", run=zero)
+    return method(name="write-zeroes" if can_zero_itself else "overwrite", run=zero)
 
 
 def _long_running(context: HandlerContext, *argv: str | Path) -> Callable[[], Awaitable[str]]:
@@ -129,6 +130,7 @@ def _long_running(context: HandlerContext, *argv: str | Path) -> Callable[[], Aw
 async def _purge_nvme(context: HandlerContext, disk: FoundDisk, *, shared: bool) -> Method:
     """Choose sanitize, which erases the whole drive, or else format. `shared`: another namespace must be spared."""
     identity = await run_tool(context, "nvme", "id-ctrl", disk.path)
+    # These fields list its optional admin commands, the attributes of its format command, and its ways to sanitize.
     oacs, fna, sanicap = (nvme_number(rf"^{name}\s*:", identity) for name in ("oacs", "fna", "sanicap"))
     # A block erase comes first, because it does not rely on how the drive has kept its key.
     for bit, name, action in ((_SANICAP_BLOCK, "block", 2), (_SANICAP_CRYPTO, "crypto", 4)):
@@ -152,14 +154,16 @@ async def _format(context: HandlerContext, disk: FoundDisk, erase_setting: int) 
     # has the protection type in bits 0-2, and its location in bit 3.
     values = {"lbaf": flbas & 0xF | flbas >> 1 & 0x30, "ms": flbas >> 4 & 1, "pi": dps & 7, "pil": dps >> 3 & 1}
     argv = ("nvme", "format", disk.path, f"--ses={erase_setting}", "--force", f"--timeout={context.timeout_ms}")
-    await _long_running(context, *argv, *(f"--{name}={value}" for name, value in values.items()))()
+    options = [f"--{name}={value}" for name, value in values.items()]
+    await run_tool(context, *argv, *options, timeout_ms=context.timeout_ms)
 
 
 async def _sanitize(context: HandlerContext, disk: FoundDisk, action: int) -> None:
     """Start a sanitize operation, which the drive runs by itself, and wait for its end."""
     await run_tool(context, "nvme", "sanitize", disk.path, f"--sanact={action}")
     while True:
-        state = nvme_number(r"\(SSTAT\)\s*:", await run_tool(context, "nvme", "sanitize-log", disk.path)) & _SSTAT_STATE
+        sanitize_log = await run_tool(context, "nvme", "sanitize-log", disk.path)
+        state = nvme_number(r"\(SSTAT\)\s*:", sanitize_log) & _SSTAT_STATE
         if state in _SSTAT_DONE:
             return
         if state != _SSTAT_RUNNING:

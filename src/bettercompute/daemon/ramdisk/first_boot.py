@@ -59,7 +59,10 @@ def first_boot_files(
 async def make_file_system(
     context: HandlerContext, files: Mapping[str, bytes | Path], *, sector_bytes: int, to: Path
 ) -> int:
-    """Make a FAT file system in the new file `to`, and return its size. A path in `files` must end in its key."""
+    """Make a FAT file system in the new file `to`, and return its size.
+
+    `files` maps each file name to its bytes, or to the path of a file that already has this name.
+    """
     with tempfile.TemporaryDirectory(dir=to.parent) as folder:
         sources = await run_blocking(lambda: [_on_disk(Path(folder, name), content) for name, content in files.items()])
         size_mib = _size_mib(sum(source.stat().st_size for source in sources))

@@ -25,7 +25,7 @@ from bettercompute.metal.partitions import MIB
 
 __all__ = ["ImageStream", "fetch_manifest", "open_image"]
 
-_PIECE_BYTES: Final = 4 * MIB
+_CHUNK_BYTES: Final = 4 * MIB
 # How long the agent may send nothing. Its host can restart in this time.
 _PATIENCE_S: Final = 600.0
 # An agent that has just started may not know its DHCP leases yet, and then refuses this machine with a 4xx status.
@@ -43,9 +43,9 @@ class ImageStream:
     _feeder: asyncio.Task[None]
     _digest: hashlib._Hash
     _read_bytes: int = 0
-    _buffer: memoryview = field(default_factory=lambda: memoryview(bytearray(_PIECE_BYTES)))
+    _buffer: memoryview = field(default_factory=lambda: memoryview(bytearray(_CHUNK_BYTES)))
 
-    async def read(self, length: int = _PIECE_BYTES) -> memoryview:
+    async def read(self, length: int = _CHUNK_BYTES) -> memoryview:
         """Return the next `length` bytes, or fewer at the end of the image.
 
         The last bytes are returned only if the SHA-256 of the whole image matches. The next call overwrites the

@@ -73,6 +73,7 @@ async def load_kernel(context: HandlerContext, machine: Machine) -> bool:
 
 def find_kernel(folder: Path) -> KernelEntry | None:
     """Return the first entry of the boot menu in a mounted file system, if it can be used without its boot loader."""
+    # The reverse order of names tries the entries of newer kernels first.
     for menu in (menu for pattern in _MENUS for menu in sorted(folder.glob(pattern), reverse=True)):
         with contextlib.suppress(Unreadable):
             text = read_file(menu, shown=menu.name, limit_bytes=MAX_FILE_BYTES).decode(errors="replace")
@@ -85,7 +86,7 @@ def _first_entry(menu: str, folder: Path) -> KernelEntry | None:
     # The arguments of the first line with each keyword. `linuxefi` and `linux16` count as `linux`; likewise `initrd`.
     directives: dict[str, list[str]] = {}
     for keyword, *words in filter(None, map(str.split, menu.splitlines())):
-        if keyword == "}" and "linux" in directives:
+        if keyword == "}" and "linux" in directives:  # the end of GRUB's first menu entry
             break
         # Drop words with GRUB variables, which only GRUB can expand. They are usually optional. If one had `root=`,
         # the check below rejects the entry.

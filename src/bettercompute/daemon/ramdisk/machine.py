@@ -149,7 +149,7 @@ class Machine:
         folders = [
             f"{disk_inventory.BLOCK}/{disk.facts.name}/{partition}"
             for disk in disks
-            for partition in ("", *(partition.name for partition in disk.facts.partitions))
+            for partition in ("", *(partition.name for partition in disk.facts.partitions))  # "": the whole disk
         ]
         for holder in dict.fromkeys(holder for folder in folders for holder in self._holders(folder)):
             if holder.startswith("md"):
@@ -169,7 +169,9 @@ class Machine:
     def _by_working_path(self, present: Sequence[messages.Disk], facts: messages.Disk) -> FoundDisk:
         """Return a disk by its first path that takes I/O, or else by its first path. A single path is not probed."""
         first, *others = map(self.found, (facts, *disk_choice.other_paths(present, facts)))
-        return next((path for path in (first, *others) if path.takes_io()), first) if others else first
+        if not others:
+            return first
+        return next((path for path in (first, *others) if path.takes_io()), first)
 
     def found(self, facts: messages.Disk) -> FoundDisk:
         """Return a disk of the inventory with its device."""
