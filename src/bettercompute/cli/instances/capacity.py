@@ -109,7 +109,7 @@ def enable(
     request = options.node_target_fields(nodes, selector) | settings
     client = ApiClient.from_environment(api)
     if gpu:
-        _enable_gpus(client, _only_node(request), gpu, wait_ms=wait or _CLEARED_WITHIN_MS, json=json)
+        _enable_gpus(client, _single_node_id(request), gpu, wait_ms=wait or _CLEARED_WITHIN_MS, json=json)
         return
     answer = selector_hints.post(client, "/v1/capacity/enable", request)
     hosts, batch_id = answer["items"], answer["approval_batch_id"]
@@ -176,7 +176,7 @@ def _enable_gpus(client: ApiClient, node: str, names: Sequence[str], *, wait_ms:
 
     def has_handled_request(latest: Mapping[str, Any]) -> bool:
         """Return whether each `fault_since` has changed: the fault is gone, or was found again."""
-        # The default "" equals no `fault_since`, so the node's other GPUs count as handled.
+        # No GPU's `fault_since` is ever "", so GPUs that are not in `faults_since` count as handled.
         return all(gpu["fault_since"] != faults_since.get(gpu["device_id"], "") for gpu in latest["gpus"])
 
     if faults_since and not host["away_since"]:
@@ -190,14 +190,14 @@ def _enable_gpus(client: ApiClient, node: str, names: Sequence[str], *, wait_ms:
     output.fail(f"{faulty['device_id']} still has a fault: {output.one_line(faulty['fault_message'])}")
 
 
-def _only_node(request: Mapping[str, Any]) -> str:
+def _single_node_id(request: Mapping[str, Any]) -> str:
     if request.keys() != {"node_ids"} or len(request["node_ids"]) != 1:
         raise typer.BadParameter("--gpu is about one node: name it, and leave the options for whole nodes out")
     return str(request["node_ids"][0])
 
 
 def is_ready(host: Mapping[str, Any]) -> bool:
-    """Return whether a host offers its capacity. A full host counts."""
+    """Return whether a host offers its capacity. A full host counts as ready."""
     # A reason such as `no-space` means that a resource has run out. With instances on the host, it is simply full.
     is_sold_out = host["reason"] == "booked" or (host["reason"].startswith("no-") and host["instances"] > 0)
     # `unfit` means that it cannot run VMs. It may still accept GPU bookings.
@@ -232,8 +232,9 @@ def why_not_ready(hosts: Sequence[Mapping[str, Any]]) -> str:
     """Return a message that groups the hosts by the reason why they accept no instances."""
     by_reason: dict[str, list[str]] = {}
     for host in hosts:
-        found = "; ".join(_missing_requirements([host])) if host["reason"] == "unfit" else ""
-        by_reason.setdefault(f"unfit ({found})" if found else _explained(host["reason"]), []).append(host["node_id"])
+        missing = "; ".join(_missing_requirements([host])) if host["reason"] == "unfit" else ""
+        reason = f"unfit ({missing})" if missing else _explained(host["reason"])
+        by_reason.setdefault(reason, []).append(host["node_id"])
     return "; ".join(f"{node_names.fold(node_ids)}: {reason}" for reason, node_ids in by_reason.items())
 
 
@@ -270,7 +271,7 @@ def disable(
     if bool(gpu) != bool(why):
         raise typer.BadParameter("--gpu and --why go together: name the GPU, and say what is wrong with it")
     if gpu:
-        path = path_of("capacity", _only_node(request), "gpus", "disable")
+        path = path_of("capacity", _single_node_id(request), "gpus", "disable")
         _print_gpus(client.post(path, {"gpus": gpu, "why": why}), json=json)
     else:
         _print(selector_hints.post(client, "/v1/capacity/disable", request)["items"], json=json)
@@ -301,9 +302,9 @@ def cpu_model(
     """
     if bool(node) == (selector is not None):
         raise typer.BadParameter("name the hosts by --node or by --selector; `better-compute capacity list` shows them")
-    request = options.node_target_fields(node, selector) | drop_unset_fields(
-        {"model": "" if model and model.lower() == "host" else model}
-    )
+    # For the API, an empty model means each host's own CPU. Without a model, the request changes nothing.
+    requested_model = "" if model and model.lower() == "host" else model
+    request = options.node_target_fields(node, selector) | drop_unset_fields({"model": requested_model})
     answer = selector_hints.post(ApiClient.from_environment(api), "/v1/capacity/cpu-model", request)
     if json:
         output.print_json(answer)
@@ -352,7 +353,8 @@ def lost(
         return
     node = host["node_id"]
     # A connected host that has only lost Ceph is not marked lost. It is fenced: cut off from its storage pools.
-    if not host.get("lost", True):
+    is_only_fenced = not host.get("lost", True)
+    if is_only_fenced:
         output.console.print(f"{node}: disabled, and being fenced from its storage pools; its other VMs run on")
         output.note("next: `better-compute pools fences` shows where its pooled VMs restart")
         return
@@ -413,11 +415,11 @@ def show(
             "last full check": _last_check(host),
             "instances": host["instances"],
             **(_booking_facts(host) if host.get("gpus") or host.get("bookings") else {}),
-            **{f"free {title}": _free(host, name) for name, title in _RESOURCES.items()},
+            **{f"free {title}": _free_of_total(host, name) for name, title in _RESOURCES.items()},
             "really free memory": _size_if_known(host.get("memory_unused_bytes")),
             "swap": _size_if_known(host.get("swap_bytes")),
-            "really free disk": _really_free(host),
-            "free huge pages": _free(host, "huge_bytes") if host["total"]["huge_bytes"] else None,
+            "really free disk": _really_free_disk(host),
+            "free huge pages": _free_of_total(host, "huge_bytes") if host["total"]["huge_bytes"] else None,
             "CPU model": host.get("cpu_model"),
             "vcpu factor": host["vcpu_factor"],
             "memory factor": f"{host.get('memory_factor', 1):g}",
@@ -523,7 +525,7 @@ def _booking_facts(host: Mapping[str, Any]) -> dict[str, Any]:
     return {
         "bookings": host["bookings"],
         "takes no booking": _explained(reason) if reason and reason != host["reason"] else None,
-        "free gpus": _free(host, "devices"),
+        "free gpus": _free_of_total(host, "devices"),
     }
 
 
@@ -540,6 +542,7 @@ def _print_gpus(host: Mapping[str, Any], *, json: bool = False, wide: bool = Fal
 
 
 def _gpu_state(gpu: Mapping[str, Any]) -> str:
+    # Only the first holder is shown: the booking or the instance of the GPU's allocation, or else that allocation.
     holders = [f"{kind} {gpu[f'{kind}_id']}" for kind in ("booking", "instance", "allocation") if gpu[f"{kind}_id"]]
     if gpu.get("fault"):
         # A GPU with a fault may still work for the customer who has it. It is then billed as usual.
@@ -551,10 +554,10 @@ def _gpu_state(gpu: Mapping[str, Any]) -> str:
     # The UUID comes from NVIDIA's driver. Bookings need that driver, but passthrough to a VM does not.
     if not holders and gpu.get("uuid") == "":
         return "instances only: NVIDIA's driver does not have it"
-    return next(iter(holders), "free")
+    return holders[0] if holders else "free"
 
 
-def _free(host: Mapping[str, Any], name: str) -> str:
+def _free_of_total(host: Mapping[str, Any], name: str) -> str:
     shown = format_size if name.endswith("_bytes") else str
     return f"{shown(host['free'][name])} of {shown(host['total'][name])}"
 
@@ -563,7 +566,7 @@ def _size_if_known(size_bytes: int | None) -> str | None:
     return None if size_bytes is None else format_size(size_bytes)
 
 
-def _really_free(host: Mapping[str, Any]) -> str | None:
+def _really_free_disk(host: Mapping[str, Any]) -> str | None:
     if host.get("disk_free_bytes") is None:
         return None
     return f"{format_size(host['disk_free_bytes'])} of {format_size(host['disk_size_bytes'])}"
@@ -611,7 +614,7 @@ def _print(
                 host["node_id"],
                 _state(host),
                 "-" if host.get("lost") else host["instances"],
-                *("-" if host.get("lost") else _free(host, name) for name in resources),
+                *("-" if host.get("lost") else _free_of_total(host, name) for name in resources),
                 ", ".join(filter(None, _problems(host))),
             )
             for host in hosts

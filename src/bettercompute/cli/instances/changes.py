@@ -115,7 +115,9 @@ def change_each_and_wait(
                 output.note(after_failure.format(instance["name"]))
             exit_code = exit_code or output.EXIT_FAILED
         elif _is_under_way(instance) and instance["host_away_since"]:
-            output.note(f"{instance['name']}: {_offline(instance)}; the change is carried out when it is back")
+            output.note(
+                f"{instance['name']}: {_describe_offline_host(instance)}; the change is carried out when it is back"
+            )
         elif wait_ms is not None and instance["reason"] and instance["state"] in SETTLED:
             output.note(f"{instance['name']}: {views.describe_reason(instance)}")
     if exit_code:
@@ -148,15 +150,16 @@ def _is_under_way(instance: Mapping[str, Any]) -> bool:
 
 
 def _lacks_iso(instance: Mapping[str, Any]) -> bool:
-    """Return whether the instance is running while its ISO file has failed, or a change is still pending."""
+    """Return whether the instance runs without its ISO file, which has failed or is still being fetched."""
     return instance["state"] == "running" and (instance["reason"] in ISO_FAILURE_REASONS or _is_under_way(instance))
 
 
 def _failure_message(instance: Mapping[str, Any], *, waited_ms: int) -> str:
     name, state = instance["name"], instance["state"]
     cause = views.describe_reason(instance)
+    # A change such as a new firewall rule leaves the state as it is, and is pending until the host confirms it.
     if state not in UNDER_WAY and not instance.get("confirmed", True):
-        detail = _offline(instance) if instance["host_away_since"] else cause
+        detail = _describe_offline_host(instance) if instance["host_away_since"] else cause
         late = f"the change of {name} is not confirmed after {format_duration(waited_ms)}"
         return (
             f"{late}{f' ({detail})' if detail else ''}; "
@@ -165,8 +168,9 @@ def _failure_message(instance: Mapping[str, Any], *, waited_ms: int) -> str:
     if _lacks_iso(instance):
         return f"{name} runs without its ISO file so far: {cause}"
     if state in UNDER_WAY:
-        detail = _offline(instance) if instance["host_away_since"] else cause
-        if not detail and state != "deleting" and (shutdown_ms := instance.get("shutdown_timeout_ms", 0)) > waited_ms:
+        detail = _describe_offline_host(instance) if instance["host_away_since"] else cause
+        shutdown_ms = instance.get("shutdown_timeout_ms", 0)
+        if not detail and state != "deleting" and shutdown_ms > waited_ms:
             detail = f"a shutdown of its guest may take {format_duration(shutdown_ms)}"
         return (
             f"{name} is still {state} after {format_duration(waited_ms)}{f' ({detail})' if detail else ''}; the work "
@@ -182,7 +186,7 @@ def _failure_message(instance: Mapping[str, Any], *, waited_ms: int) -> str:
     return f"{name} is {state}, because a later request changed it: `better-compute audit` shows whose"
 
 
-def _offline(instance: Mapping[str, Any]) -> str:
+def _describe_offline_host(instance: Mapping[str, Any]) -> str:
     return " ".join(
         filter(None, ("its host", instance["node_id"], "went offline", relative(instance["host_away_since"])))
     )

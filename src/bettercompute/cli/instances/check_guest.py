@@ -28,15 +28,15 @@ from bettercompute.text.quoting import printable
 
 __all__: list[str] = []
 
-_WHY: Final = "capacity check --full"
-_SSH_S: Final = 300
-_ANSWER_S: Final = 60
+_AUDIT_REASON: Final = "capacity check --full"
+_SSH_TIMEOUT_S: Final = 300
+_TUNNEL_TIMEOUT_S: Final = 60
 # What each reason for closing the tunnel says about the guest's SSH port.
 _PORT_STATES: Final[Mapping[str, SshPortState]] = {
     TunnelReason.CONNECT_REFUSED: SshPortState.REFUSED,
     TunnelReason.UNREACHABLE: SshPortState.SILENT,
 }
-_SETTINGS: Final = {
+_SSH_SETTINGS: Final = {
     "BatchMode": "yes",
     "IdentitiesOnly": "yes",
     "IdentityAgent": "none",
@@ -74,20 +74,21 @@ class GuestSshAccess:
 
     def run(self, instance: Mapping[str, Any], script: str, *, user: str, directly: bool) -> ScriptResult:
         """Run a script in the guest by ssh: at its public address if `directly`, or else through its host's tunnel."""
-        settings = {**_SETTINGS, "IdentityFile": f'"{self._key}"', "UserKnownHostsFile": f'"{self._known_hosts}"'}
+        settings = {**_SSH_SETTINGS, "IdentityFile": f'"{self._key}"', "UserKnownHostsFile": f'"{self._known_hosts}"'}
         if directly:
             settings |= {"HostName": instance["login"]["address"], "Port": instance["login"]["port"]}
             settings["ConnectTimeout"] = "30"
         else:
-            options = argparse.Namespace(api=self._client.address, ca_file=chosen_ca_file(), why=_WHY)
+            # The tunnel is `better-compute instances ssh --stdio`, to which `proxy_command` passes these options on.
+            options = argparse.Namespace(api=self._client.address, ca_file=chosen_ca_file(), why=_AUDIT_REASON)
             settings["ProxyCommand"] = f"{ssh.proxy_command(options, 'instances', 'ssh')} {instance['instance_id']}"
         argv = ["ssh", "-F", "none", "-l", user, *(f"-o{name}={value}" for name, value in settings.items())]
         try:
             done = subprocess.run(
-                [*argv, "guest", "sh"], input=script.encode(), capture_output=True, timeout=_SSH_S, check=False
+                [*argv, "guest", "sh"], input=script.encode(), capture_output=True, timeout=_SSH_TIMEOUT_S, check=False
             )
         except subprocess.TimeoutExpired:
-            return ScriptResult("", f"no answer within {_SSH_S} s")
+            return ScriptResult("", f"no answer within {_SSH_TIMEOUT_S} s")
         last_stderr_line = printable(done.stderr.decode(errors="replace").strip().rpartition("\n")[2])[:300]
         error = (last_stderr_line or f"exit code {done.returncode}") if done.returncode else ""
         return ScriptResult(done.stdout.decode(errors="replace"), error)
@@ -95,21 +96,22 @@ class GuestSshAccess:
     def probe_ssh_port(self, instance: Mapping[str, Any]) -> SshPortState | str:
         """Probe the guest's SSH port from its host. Return the port's state, or an error message."""
 
-        async def knock() -> SshPortState | str:
-            request = SshRequest(instance=instance["instance_id"], why=_WHY)
+        async def probe() -> SshPortState | str:
+            request = SshRequest(instance=instance["instance_id"], why=_AUDIT_REASON)
             tunnel = await open_tunnel(self._client, request.instance, request, noun="instances")
             if isinstance(tunnel, Closed):
                 return printable(tunnel.message)
-            # The host opens the tunnel before it connects, so only the next frame shows the result.
+            # The host opens the tunnel before it connects, so only the next frame shows the result. A connection that
+            # fails closes the tunnel with a reason. Data or silence therefore means that the port is open.
             with contextlib.closing(tunnel), contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_ANSWER_S):
+                async with asyncio.timeout(_TUNNEL_TIMEOUT_S):
                     frame = await tunnel.receive()
                 if isinstance(frame, Closed) and frame.reason:
                     return _PORT_STATES.get(frame.reason, printable(frame.message))
             return SshPortState.OPEN
 
         try:
-            return asyncio.run(knock())
+            return asyncio.run(probe())
         except Unavailable as error:
             return error.message
 
@@ -117,12 +119,13 @@ class GuestSshAccess:
         """Return the end of the guest's serial log. None: the host does not send it."""
 
         async def read() -> str | None:
-            request = ConsoleRequest(instance=instance["instance_id"], name="log", why=_WHY)
-            tunnel, log = await open_tunnel(self._client, request.instance, request, noun="instances"), bytearray()
+            request = ConsoleRequest(instance=instance["instance_id"], name="log", why=_AUDIT_REASON)
+            tunnel = await open_tunnel(self._client, request.instance, request, noun="instances")
             if isinstance(tunnel, Closed):
                 return None
+            log = bytearray()
             with contextlib.closing(tunnel):
-                async with asyncio.timeout(_ANSWER_S):
+                async with asyncio.timeout(_TUNNEL_TIMEOUT_S):
                     while not isinstance(frame := await tunnel.receive(), Closed):
                         log += frame.data if isinstance(frame, Data) else b""
             return None if frame.reason else log.decode(errors="replace")

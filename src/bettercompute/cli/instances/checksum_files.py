@@ -18,7 +18,7 @@ from bettercompute.text.quoting import shown
 
 __all__: list[str] = []
 
-_ALGORITHMS: Final = {64: "sha256", 128: "sha512"}
+_ALGORITHMS_BY_HEX_LENGTH: Final = {64: "sha256", 128: "sha512"}
 _HASH: Final = r"(?P<hash>[0-9a-f]{128}|[0-9a-f]{64})"
 # The BSD form. Its algorithm name is checked, because SHA-3 and BLAKE2 hashes have the same lengths.
 # In both forms, a line begins with a backslash if its file name contains escapes.
@@ -41,7 +41,7 @@ class Checksum:
     @property
     def algorithm(self) -> str:
         """The name that `hashlib` knows."""
-        return _ALGORITHMS[len(self.hex)]
+        return _ALGORITHMS_BY_HEX_LENGTH[len(self.hex)]
 
 
 def find_checksum(data: bytes, file_name: str, *, relative_path: str = "") -> Checksum:
@@ -67,7 +67,7 @@ def find_checksum(data: bytes, file_name: str, *, relative_path: str = "") -> Ch
     # Two hashes of the same length have the same algorithm, so they contradict each other.
     if len({len(digits) for digits in hashes}) < len(hashes):
         raise _refuse(f"has different hashes for {shown(file_name)}: give the right one with --sha256 or --sha512")
-    return Checksum(hashes[-1])
+    return Checksum(hashes[-1])  # the longest is the strongest
 
 
 def _matching_names(names: set[str], file_name: str) -> set[str]:

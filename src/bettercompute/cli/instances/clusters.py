@@ -145,9 +145,9 @@ def delete(
     if wait is not None:
         cluster |= {"instances": wait_for_each(client, cluster["instances"], wait_ms=wait)}
     _print(cluster, json=json)
-    if wait is not None and (
-        remaining := [instance["name"] for instance in cluster["instances"] if instance["state"] != "deleted"]
-    ):
+    if wait is None:
+        return
+    if remaining := [instance["name"] for instance in cluster["instances"] if instance["state"] != "deleted"]:
         output.fail(f"{', '.join(remaining)}: still deleting after {format_duration(wait)}; the work goes on, unbilled")
 
 
@@ -164,5 +164,5 @@ def _print(cluster: _Cluster, *, json: bool) -> None:
         output.console.print(f"  {views.summary(instance)}{_because(instance)}")
 
 
-def _because(thing: Mapping[str, Any]) -> str:
-    return f" ({cause})" if (cause := views.describe_reason(thing)) else ""
+def _because(cluster_or_instance: Mapping[str, Any]) -> str:
+    return f" ({cause})" if (cause := views.describe_reason(cluster_or_instance)) else ""

@@ -50,7 +50,7 @@ __all__ = ["app"]
 
 app = typer.Typer(no_args_is_help=True, help="Virtual machines (VMs): create, migrate and back up.")
 
-_RULES = "tcp/80, udp/6000-6100 or tcp/22@203.0.113.0/24; may be repeated"
+_RULES_HELP = "tcp/80, udp/6000-6100 or tcp/22@203.0.113.0/24; may be repeated"
 
 
 @app.command()
@@ -67,7 +67,9 @@ def create(
     ssh_key: options.SshKeys = None,
     user_data: options.UserData = None,
     network: options.Network = None,
-    allow: Annotated[list[str] | None, typer.Option(metavar="RULE", help=f"Inbound allow rules: {_RULES}.")] = None,
+    allow: Annotated[
+        list[str] | None, typer.Option(metavar="RULE", help=f"Inbound allow rules: {_RULES_HELP}.")
+    ] = None,
     deny_out: options.DenyOut = None,
     ssh_host_only: options.SshHostOnly = False,
     bandwidth: options.Bandwidth = None,
@@ -153,6 +155,7 @@ def create(
     if not (image or iso or boot_volume):
         raise typer.BadParameter("give --image, or --iso for an installer: `better-compute images list` shows them")
     boot_attachment = [{"volume": boot_volume, "boot": True}] if boot_volume else []
+    other_attachments = [{"volume": volume} for volume in split_comma_values(attach) or ()]
     request = drop_unset_fields(
         {
             "image": image,
@@ -162,7 +165,7 @@ def create(
             "volumes": volumes or None,
             "boot_disk_bytes": boot_disk,
             "extra_disk_bytes": extra_disk,
-            "attach": [*boot_attachment, *({"volume": volume} for volume in split_comma_values(attach) or ())] or None,
+            "attach": [*boot_attachment, *other_attachments] or None,
             "ssh_keys": read_ssh_keys(ssh_key),
             "ssh_key_names": saved_key or None,
             **labels.title_and_label_fields(title, label),
@@ -188,7 +191,7 @@ def create(
             "gpus": gpus,
             "gpu_model": gpu_model,
             "booking_id": booking,
-            # `parse_backup_plan` turns `none` into "". A new instance needs the explicit word "none" instead.
+            # To change a plan the API takes "" for `none`, but for a new instance it takes the word itself.
             "backup_plan": backup_plan and (options.parse_backup_plan(backup_plan) or "none"),
             "protected": protected,
             "plan": plan,
@@ -213,7 +216,7 @@ def create(
             "over_quota": over_quota or None,
         }
     )
-    request |= _guest_options(
+    request |= _guest_request_fields(
         iso, os=os, timezone=timezone, secure_boot=secure_boot, tpm=tpm, devices=devices, nested=nested
     )
     client = ApiClient.from_environment(api)
@@ -235,7 +238,7 @@ def create(
         output.note(_next_step(created[0], has_keys=bool(ssh_key or saved_key), has_password=bool(password_file)))
 
 
-def _guest_options(isos: list[str] | None, **others: str | bool | None) -> dict[str, Any]:
+def _guest_request_fields(isos: list[str] | None, **others: str | bool | None) -> dict[str, Any]:
     if len(names := split_comma_values(isos) or ()) > MAX_CD_DRIVES:
         raise typer.BadParameter(f"an instance has {MAX_CD_DRIVES} CD drives: give --iso at most twice")
     return drop_unset_fields({"isos": names or None, **others})
@@ -252,7 +255,8 @@ def _next_step(instance: dict[str, Any], *, has_keys: bool, has_password: bool) 
         return f"next, {when}: better-compute instances screen {name}, and {login}"
     if instance.get("from_iso"):
         return f"next, {when}: better-compute instances screen {name}"
-    if (has_keys or instance.get("ssh_password")) and (user := (instance.get("login") or {}).get("user")):
+    user = (instance.get("login") or {}).get("user")
+    if user and (has_keys or instance.get("ssh_password")):
         return f"next, {when}: better-compute instances ssh {user}@{name}"
     if has_keys:
         return f"next, {when}: better-compute instances ssh USER@{name} (USER is the image's, such as debian or ubuntu)"
@@ -331,11 +335,9 @@ def start(
     Example:
       better-compute instances start web-1 web-2 --wait 1m
     """
-    client, request = (
-        ApiClient.from_environment(api),
-        drop_unset_fields({"boot_iso": boot_iso, "over_quota": over_quota or None}),
-    )
-    _act(client, expand_names(instance), "start", request, wanted=["running"], wait_ms=wait, json=json)
+    client = ApiClient.from_environment(api)
+    request = drop_unset_fields({"boot_iso": boot_iso, "over_quota": over_quota or None})
+    _post_action_and_wait(client, expand_names(instance), "start", request, wanted=["running"], wait_ms=wait, json=json)
 
 
 @app.command()
@@ -352,7 +354,7 @@ def stop(
       better-compute instances stop web-1 --force
     """
     client, request = ApiClient.from_environment(api), drop_unset_fields({"force": force or None})
-    _act(client, expand_names(instance), "stop", request, wanted=["stopped"], wait_ms=wait, json=json)
+    _post_action_and_wait(client, expand_names(instance), "stop", request, wanted=["stopped"], wait_ms=wait, json=json)
 
 
 @app.command()
@@ -374,7 +376,9 @@ def restart(
     """
     client = ApiClient.from_environment(api)
     request = drop_unset_fields({"force": force or None, "boot_iso": boot_iso, "over_quota": over_quota or None})
-    _act(client, expand_names(instance), "restart", request, wanted=["running"], wait_ms=wait, json=json)
+    _post_action_and_wait(
+        client, expand_names(instance), "restart", request, wanted=["running"], wait_ms=wait, json=json
+    )
 
 
 @app.command()
@@ -420,14 +424,14 @@ def rebuild(
     request = drop_unset_fields(
         {"image": image, "ssh_keys": read_ssh_keys(ssh_key), "user_data": read_user_data(user_data)}
     )
-    # An older control plane refuses these fields.
+    # An older control plane refuses the following fields, so each is sent only if its option is given.
     request |= drop_unset_fields({"volumes": volumes or None, "erase_first": erase_first or None})
     request |= drop_unset_fields({"ssh_key_names": saved_key or None, "hostname": hostname})
     request |= drop_unset_fields({"password": read_password(password_file, option="--password-file")})
     if ssh_password:
         # The empty list removes the old SSH keys. Keys that are already in `request` override it.
         request = {"ssh_keys": [], "ssh_password": True} | request
-    request |= _guest_options(
+    request |= _guest_request_fields(
         iso, os=os, timezone=timezone, secure_boot=secure_boot, tpm=tpm, devices=devices, nested=nested
     )
     client = ApiClient.from_environment(api)
@@ -469,11 +473,11 @@ def _cancel_rebuilds(client: ApiClient, names: Sequence[str], *, wait_ms: int | 
         return answer
 
     outcomes = change_each_and_wait(client, names, send, wanted=SETTLED, wait_ms=wait_ms, json=json)
-    rebuilt = [outcome["name"] for outcome in outcomes if pending.get(outcome["instance_id"]) == outcome["rebuilds"]]
-    if rebuilt and wait_ms is None:
+    not_cancelled = [vm["name"] for vm in outcomes if pending.get(vm["instance_id"]) == vm["rebuilds"]]
+    if not_cancelled and wait_ms is None:
         output.note("the cancel is requested, and comes too late if the new disk exists: --wait gives the outcome")
-    elif rebuilt:
-        output.print_error(f"the new disk of {', '.join(rebuilt)} was made before the rebuild could be cancelled")
+    elif not_cancelled:
+        output.print_error(f"the new disk of {', '.join(not_cancelled)} was made before the rebuild could be cancelled")
         raise typer.Exit(output.EXIT_FAILED)
 
 
@@ -490,7 +494,7 @@ def set_instance(
     remove_volume: Annotated[list[str] | None, typer.Option(metavar="ID", help="Delete a volume.")] = None,
     allow: Annotated[
         list[str] | None,
-        typer.Option(metavar="RULE", help=f"Replace the inbound rules: {_RULES}. `default` removes the rules."),
+        typer.Option(metavar="RULE", help=f"Replace the inbound rules: {_RULES_HELP}. `default` removes the rules."),
     ] = None,
     deny_out: Annotated[
         list[str] | None,
@@ -619,7 +623,6 @@ def set_instance(
             "protected": protected,
             "suspended": suspended,
             "backup_plan": options.parse_backup_plan(backup_plan),
-            # `parse_backup_plan` only turns `none` into "", so it also suits `--plan` and `--site`.
             "plan": options.parse_backup_plan(plan),
             "join": split_comma_values(join),
             "leave": split_comma_values(leave),
@@ -646,7 +649,7 @@ def set_instance(
             "new_variables": new_variables or None,
         }
     )
-    request |= _guest_options(
+    request |= _guest_request_fields(
         iso, os=os, timezone=timezone, secure_boot=secure_boot, tpm=tpm, devices=devices, nested=nested
     )
     if not request:
@@ -660,8 +663,8 @@ def set_instance(
     advise = partial(system_notes.print_instance_notes, client) if iso or os or licence else None
     outcomes = change_each_and_wait(client, names, send, wanted=SETTLED, wait_ms=wait, json=json, advise=advise)
     # The note says that no guest is restarted, which would mislead with options that start or stop the guest.
-    omits_note = json or restart or start or suspended is not None
-    if wait is None and not omits_note:
+    may_start_or_stop = restart or start or suspended is not None
+    if wait is None and not json and not may_start_or_stop:
         _note_if_unconfirmed(outcomes)
 
 
@@ -706,8 +709,8 @@ def _note_effects(changed: dict[str, Any], request: dict[str, Any]) -> None:
         )
         output.note(f"{changed['name']} has the volumes: {listed or 'none'}")
     grows_disk = request.get("disk_bytes") or "grow_volumes" in request
-    # `confirmed`: the host has confirmed the change.
-    if grows_disk and changed["state"] == "running" and not changed.get("confirmed", True):
+    awaits_host = not changed.get("confirmed", True)
+    if grows_disk and changed["state"] == "running" and awaits_host:
         advice = "once its disk has grown, extend the partition and the file system in the guest"
         output.note(f"{changed['name']} keeps running: {advice}")
     if "join" in request:
@@ -788,7 +791,7 @@ def rescue(
         raise typer.BadParameter("give either --image IMAGE to begin a rescue, or --cancel to end it")
     client = ApiClient.from_environment(api)
     if off:
-        _act(client, [instance], "rescue", {"off": True}, wanted=SETTLED, wait_ms=wait, json=json)
+        _post_action_and_wait(client, [instance], "rescue", {"off": True}, wanted=SETTLED, wait_ms=wait, json=json)
     else:
         request = drop_unset_fields(
             {"image": image, "ssh_keys": read_ssh_keys(ssh_key), "ssh_key_names": saved_key or None}
@@ -828,7 +831,7 @@ app.command()(orders.pending)
 app.command("change-address")(address_changes.change_address)
 
 
-def _act(
+def _post_action_and_wait(
     client: ApiClient,
     names: list[str],
     action: str,

@@ -32,12 +32,12 @@ SUGGESTED_COMMANDS: Final = {
     KVM_RUNTIME: "better-compute images add debian-13",
 }
 
-_READY_S: Final = 120.0
+_WAIT_TIMEOUT_S: Final = 120.0
 # The runtime `files` downloads nothing, and no name below .invalid ever resolves.
 _DEMO_IMAGE: Final = {"name": "demo", "url": "https://pretended.invalid/demo", "sha256": "0" * 64, "format": "qcow2"}
 # The default reserves of memory and disk for the host are too large for a laptop.
 _LAPTOP_RESERVES: Final = {"keep_memory_bytes": 1 << 30, "keep_disk_bytes": 2 << 30}
-_PACKAGES: Final = {"virsh": "libvirt-daemon-system", "qemu-img": "qemu-utils", "nft": "nftables"}
+_DEBIAN_PACKAGES_BY_PROGRAM: Final = {"virsh": "libvirt-daemon-system", "qemu-img": "qemu-utils", "nft": "nftables"}
 
 
 def check_options(*, runtime: str | None, accelerator: str | None, nodes: int, instances: int, gpus: int = 0) -> None:
@@ -62,8 +62,8 @@ def check_options(*, runtime: str | None, accelerator: str | None, nodes: int, i
         raise typer.BadParameter(
             f"--runtime {KVM_RUNTIME} needs root: run it with sudo, or use --runtime {SIMULATED_RUNTIME}"
         )
-    if missing := [program for program in _PACKAGES if shutil.which(program) is None]:
-        packages = " ".join(_PACKAGES[program] for program in missing)
+    if missing := [program for program in _DEBIAN_PACKAGES_BY_PROGRAM if shutil.which(program) is None]:
+        packages = " ".join(_DEBIAN_PACKAGES_BY_PROGRAM[program] for program in missing)
         raise typer.BadParameter(
             f"--runtime {KVM_RUNTIME} needs {', '.join(missing)}: on Debian, `apt install {packages}`"
         )
@@ -100,7 +100,7 @@ def enable_nodes_and_wait(
     hosts = [host for host in hosts if host["enabled"] and host["node_id"] not in awaits_approval]
     if awaits_approval:
         output.note("some nodes wait for approvers: `better-compute approve` lists what to sign")
-    until_s = time.monotonic() + _READY_S
+    until_s = time.monotonic() + _WAIT_TIMEOUT_S
     hosts = wait_until_ready(client, hosts, until_s=until_s, stopped=stopped)
 
     def have_gpus() -> bool:
@@ -112,7 +112,8 @@ def enable_nodes_and_wait(
     if stopped():
         return
     if waiting := [host for host in hosts if not is_ready(host)]:
-        raise Unavailable(f"not ready within {_READY_S:.0f} s: {why_not_ready(waiting)}")
+        raise Unavailable(f"not ready within {_WAIT_TIMEOUT_S:.0f} s: {why_not_ready(waiting)}")
+    # Create the demo VMs only once: a reused stack has them already, or its user has deleted them.
     if instances and not any(client.pages("/v1/instances", all=True)):
         for number in range(1, instances + 1):
             client.post("/v1/instances", {"name": f"demo-{number}", "image": "demo"})
@@ -160,7 +161,9 @@ def delete_vms_at_exit(client: ApiClient, guests_folder: Path, *, keep: bool) ->
         if instance["protected"]:
             client.patch(path, {"protected": False})
         client.delete(path)
-    if poll_until(lambda: not any(client.pages("/v1/instances")), bool, until_s=time.monotonic() + _READY_S):
+    until_s = time.monotonic() + _WAIT_TIMEOUT_S
+    are_all_deleted = poll_until(lambda: not any(client.pages("/v1/instances")), bool, until_s=until_s)
+    if are_all_deleted:
         shutil.rmtree(guests_folder, ignore_errors=True)
         return
     output.note(

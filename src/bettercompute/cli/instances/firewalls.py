@@ -21,7 +21,7 @@ __all__: list[str] = []
 app = typer.Typer(no_args_is_help=True, help="Named firewalls: rules that several VMs share.")
 
 _PATH = "firewalls"
-_RULES = (
+_RULES_HELP = (
     "tcp/80, udp/6000-6100, tcp/22@203.0.113.0/24 or out:tcp/443, each with an optional =DESCRIPTION; may be repeated"
 )
 _Name = Annotated[str, typer.Argument(help="Its name as `firewalls list` shows it, or its id.")]
@@ -33,7 +33,7 @@ _Description = Annotated[str | None, typer.Option(metavar="TEXT", help="What it 
 @app.command()
 def add(
     name: Annotated[str, typer.Argument(help="Its name, such as web.")],
-    allow: Annotated[list[str] | None, typer.Option(metavar="RULE", help=f"What may pass: {_RULES}.")] = None,
+    allow: Annotated[list[str] | None, typer.Option(metavar="RULE", help=f"What may pass: {_RULES_HELP}.")] = None,
     description: _Description = None,
     owner: _Owner = None,
     api: Api = None,
@@ -48,7 +48,7 @@ def add(
       better-compute firewalls add admin --allow 'tcp/22@198.51.100.0/24=the office' --owner acme
     """
     request = drop_unset_fields(
-        {"name": name, "title": title, "rules": _rules(allow), "description": description, "owner": owner}
+        {"name": name, "title": title, "rules": _parse_rules(allow), "description": description, "owner": owner}
     )
     firewall = ApiClient.from_environment(api).post(path_of(_PATH), request)
     _print(firewall, json=json)
@@ -66,7 +66,13 @@ def list_firewalls(owner: _Owner = None, api: Api = None, json: Json = False, wi
     output.print_table(
         ("name", "owner", "instances", "allow", "description"),
         (
-            (firewall["name"], firewall["owner"], firewall["member_count"], _allowed(firewall), firewall["description"])
+            (
+                firewall["name"],
+                firewall["owner"],
+                firewall["member_count"],
+                _summarize_rules(firewall),
+                firewall["description"],
+            )
             for firewall in found
         ),
         wide=wide,
@@ -88,11 +94,11 @@ def show(name: _Name, owner: _Owner = None, api: Api = None, json: Json = False)
             "id": firewall["firewall_id"],
             "owner": firewall["owner"],
             "description": firewall["description"],
-            "allow": _described(firewall["rules"]),
-            "outbound": _described(firewall["outbound_rules"]) if _limits_outbound(firewall) else "",
+            "allow": _rules_with_descriptions(firewall["rules"]),
+            "outbound": _rules_with_descriptions(firewall["outbound_rules"]) if _limits_outbound(firewall) else "",
             "labels": ", ".join(f"{key}={value}" for key, value in firewall.get("labels", {}).items()),
             "outdated": "a restored database has forgotten its last change" if firewall["outdated"] else "",
-            "pending": _pending(firewall),
+            "pending": _describe_pending(firewall),
             "instances": ", ".join(member["name"] for member in firewall["members"]) or "none",
             "created": dated(firewall["created_at"]),
         }
@@ -103,7 +109,8 @@ def show(name: _Name, owner: _Owner = None, api: Api = None, json: Json = False)
 def set_firewall(
     name: _Name,
     allow: Annotated[
-        list[str] | None, typer.Option(metavar="RULE", help=f"Replace all rules: {_RULES}. `none` closes all ports.")
+        list[str] | None,
+        typer.Option(metavar="RULE", help=f"Replace all rules: {_RULES_HELP}. `none` closes all ports."),
     ] = None,
     add_rule: Annotated[list[str] | None, typer.Option(metavar="RULE", help="Add a rule, and keep the rest.")] = None,
     remove_rule: Annotated[list[str] | None, typer.Option(metavar="RULE", help="Remove a rule.")] = None,
@@ -125,9 +132,9 @@ def set_firewall(
     """
     request = drop_unset_fields(
         {
-            "rules": [] if allow == ["none"] else _rules(allow),
-            "add_rules": _rules(add_rule),
-            "remove_rules": remove_rule and [rule["rule"] for rule in _rules(remove_rule) or ()],
+            "rules": [] if allow == ["none"] else _parse_rules(allow),
+            "add_rules": _parse_rules(add_rule),
+            "remove_rules": remove_rule and [rule["rule"] for rule in _parse_rules(remove_rule) or ()],
             "name": new_name,
             "title": title,
             "description": description,
@@ -166,7 +173,7 @@ def recover(
     _print_changed(ApiClient.from_environment(api).post(path, drop_unset_fields({"name": name})), json=json)
 
 
-def _rules(values: Sequence[str] | None) -> list[dict[str, str]] | None:
+def _parse_rules(values: Sequence[str] | None) -> list[dict[str, str]] | None:
     """Parse values such as `tcp/80,tcp/443=web, with TLS`. The description applies to all rules before the `=`."""
     if not values:
         return None
@@ -178,7 +185,7 @@ def _rules(values: Sequence[str] | None) -> list[dict[str, str]] | None:
     ]
 
 
-def _described(rules: Sequence[Mapping[str, str]]) -> str:
+def _rules_with_descriptions(rules: Sequence[Mapping[str, str]]) -> str:
     width = max((len(rule["rule"]) for rule in rules), default=0)
     return "\n".join(f"{rule['rule']:{width}}  {rule['description']}".rstrip() for rule in rules) or "nothing"
 
@@ -187,7 +194,7 @@ def _limits_outbound(firewall: Mapping[str, Any]) -> bool:
     return "outbound_rules" in firewall and [rule["rule"] for rule in firewall["outbound_rules"]] != ["out:all"]
 
 
-def _allowed(firewall: Mapping[str, Any]) -> str:
+def _summarize_rules(firewall: Mapping[str, Any]) -> str:
     inbound = ", ".join(rule["rule"] for rule in firewall["rules"]) or "nothing"
     if not _limits_outbound(firewall):
         return inbound
@@ -198,18 +205,19 @@ def _print(firewall: Mapping[str, Any], *, json: bool) -> None:
     if json:
         output.print_json(firewall)
     else:
-        output.console.print(f"{firewall['name']}: allows {_allowed(firewall)}", markup=False)
+        output.console.print(f"{firewall['name']}: allows {_summarize_rules(firewall)}", markup=False)
 
 
 def _print_changed(firewall: Mapping[str, Any], *, json: bool) -> None:
     _print(firewall, json=json)
-    for line in () if json else open_ports.summarize_port_changes(firewall["changes"]):
-        output.console.print(line, markup=False)
+    if not json:
+        for line in open_ports.summarize_port_changes(firewall["changes"]):
+            output.console.print(line, markup=False)
     open_ports.warn_of_risky_changes(firewall["changes"])
-    if pending := _pending(firewall):
+    if pending := _describe_pending(firewall):
         output.note(f"{pending}: `better-compute firewalls show {firewall['name']}` shows how many are left")
 
 
-def _pending(firewall: Mapping[str, Any]) -> str:
+def _describe_pending(firewall: Mapping[str, Any]) -> str:
     count = firewall.get("pending_count")
     return f"the last change has yet to reach {output.pluralize(count, 'instance')}" if count else ""
