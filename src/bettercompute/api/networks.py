@@ -102,7 +102,7 @@ async def add_network(request: NetworkRequest, context: Context, caller: callers
     check_name(request.name)
     selector = request.selector.strip()
     if selector:
-        await selector_keys.parse_for_nodes(context.database, selector)
+        await selector_keys.parse_for_nodes(context.database, selector)  # only refuses a bad selector
     network = Network(
         name=request.name,
         ranges=tuple(map(addresses.parse_range, request.ranges)),
@@ -163,9 +163,8 @@ async def change_network(
     changed = await once(NetworkShape, work)
     if request.old_gateways is None:
         return changed
-    return changed.model_copy(
-        update={"not_updated": await old_gateways.apply_to_instances(asker_of(context, caller), name)}
-    )
+    not_updated = await old_gateways.apply_to_instances(asker_of(context, caller), name)
+    return changed.model_copy(update={"not_updated": not_updated})
 
 
 @router.delete("/{name}", status_code=204)

@@ -116,7 +116,7 @@ def _parse_cursor(text: str) -> EventPosition:
     match = _CURSOR.fullmatch(text)
     if match is None or int(match[1]) > MAX_BIGINT:
         raise refuse(Reason.BAD_REQUEST, "before: invalid cursor; pass the previous page's `next`")
-    return EventPosition(match[2], int(match[1]))
+    return EventPosition(journal_id=match[2], seq=int(match[1]))
 
 
 def _shape(event: NodeEvent) -> NodeEventShape:

@@ -129,8 +129,8 @@ async def unlock_nodes(
         lifted = _by_reason(await node_groups.locks_in_force(transaction, node_ids))
         if request.dry_run:
             return GroupAnswer(nodes=node_ids, nodes_by_reason=lifted)
-        freed = await node_groups.unlock(context, transaction, node_ids, unlocked_by=caller.name)
-        return GroupAnswer(nodes=node_ids, unchanged=sorted(set(node_ids) - set(freed)), nodes_by_reason=lifted)
+        unlocked = await node_groups.unlock(context, transaction, node_ids, unlocked_by=caller.name)
+        return GroupAnswer(nodes=node_ids, unchanged=sorted(set(node_ids) - set(unlocked)), nodes_by_reason=lifted)
 
     return await once(GroupAnswer, work)
 
@@ -151,6 +151,6 @@ async def _selected_node_ids(queries: Queries, request: GroupRequest, caller: Pr
         for chunk in slices(node_ids, _NAMES_PER_SLICE):  # refuses unknown names
             await choose_by_role(queries, Targets(node_ids=chunk), roles=set(ROLES), work="")
         return node_ids
-    selected = await selector_keys.parse_for_nodes(queries, request.selector)
-    targets = Targets(node_ids=None, requirements=(*label_scopes.requirements(caller), *selected), nodes_max=_NODES_MAX)
+    selector = await selector_keys.parse_for_nodes(queries, request.selector)
+    targets = Targets(node_ids=None, requirements=(*label_scopes.requirements(caller), *selector), nodes_max=_NODES_MAX)
     return [node.node_id for node in await choose_by_role(queries, targets, roles=set(ROLES), work="")]

@@ -53,10 +53,9 @@ async def get_node_table(
     chosen = await nodes.choose(context.database, requirements, after=after or "", page_size=limit)
     node_ids = [node.node_id for node in chosen]
     host_by_node = await hosts.read(context.database, node_ids)
-    rows: list[Any] = [
-        (*row, host.hostname, host.address, host.os_id, host.os_version)
-        if (host := host_by_node.get(row[0]))
-        else (*row, "", "", "", "")
-        for row in await nodes.table_rows(context.database, node_ids=node_ids)
-    ]
+    rows: list[Any] = []
+    for row in await nodes.table_rows(context.database, node_ids=node_ids):
+        host = host_by_node.get(row[0])  # None: the node has not reported an inventory
+        host_columns = (host.hostname, host.address, host.os_id, host.os_version) if host else ("", "", "", "")
+        rows.append((*row, *host_columns))
     return NodeTable(items=rows, next=next_cursor(node_ids, limit, str))

@@ -20,12 +20,10 @@ __all__ = ["occupancy_shape", "visible_occupancy"]
 async def visible_occupancy(queries: Queries, caller: Principal, node_ids: Sequence[str]) -> dict[str, Occupancy]:
     """Return the occupancy of nodes that are in the caller's scope."""
     found = await occupancy.of_nodes(queries, node_ids)
+    if caller.labels is None:
+        return found
     # Omit names for a label-scoped token: it may see no machines, and no bookings that extend beyond its scope.
-    return (
-        found
-        if caller.labels is None
-        else {node_id: node_occupancy.anonymous() for node_id, node_occupancy in found.items()}
-    )
+    return {node_id: node_occupancy.anonymous() for node_id, node_occupancy in found.items()}
 
 
 def occupancy_shape(found: Occupancy) -> OccupancyShape:

@@ -52,7 +52,7 @@ class OpenStackFormMiddleware:
         # The response's start is held back until its body arrives, because converting an error changes both.
         start: Message | None = None
 
-        async def send_in_form(message: Message) -> None:
+        async def send_converted(message: Message) -> None:
             nonlocal start
             if message["type"] == "http.response.start":
                 start = message
@@ -68,16 +68,17 @@ class OpenStackFormMiddleware:
                 start = None
             await send(message)
 
-        await self._app({**scope, "path": path}, receive, send_in_form)
+        await self._app({**scope, "path": path}, receive, send_converted)
 
 
 async def _serve(scope: Scope, receive: Receive, send: Send) -> None:
     app = scope["app"]
+    region = app.state.context.openstack_region
     # `bounds` gives each authenticated request one of a limited number of concurrency slots. If this request has one,
     # `NESTED` tells `bounds` that its nested calls need none of their own.
-    region, holds_slot = app.state.context.openstack_region, "principal" in scope.get("state", {})
+    holds_slot = "principal" in scope.get("state", {})
 
-    async def native(inner: Scope, inner_receive: Receive, inner_send: Send) -> None:
+    async def call_native_api(inner: Scope, inner_receive: Receive, inner_send: Send) -> None:
         await app({**inner, NESTED: holds_slot}, inner_receive, inner_send)
 
     if scope["type"] != "http":
@@ -90,7 +91,7 @@ async def _serve(scope: Scope, receive: Receive, send: Send) -> None:
     else:
         from bettercompute.openstack.app import serve  # most installations never need it
 
-        await serve(scope, receive, send, native=native, region=region)
+        await serve(scope, receive, send, native=call_native_api, region=region)
 
 
 mount = Mount(PREFIX, _serve)

@@ -49,7 +49,7 @@ router = APIRouter(prefix="/v1/operations", tags=["instances"])
 
 # The id of an operation without a workflow: KIND:VERSION:WANTED:SUBJECT, as `workflows.operations` builds it. VERSION
 # is a time in ms (0 for a password). WANTED is the requested state, or the id of the command that sets a password.
-_DERIVED: Final = re.compile(r"(spec|password|suspension|verification):([0-9]{1,18}):([^:]*):(.+)")
+_DERIVED_ID: Final = re.compile(r"(spec|password|suspension|verification):([0-9]{1,18}):([^:]*):(.+)")
 # The state, reason and message of a `_Progress`.
 _SUPERSEDED: Final = ("cancelled", "superseded", "a later request has replaced it")
 
@@ -74,13 +74,13 @@ async def get_operation(
     """Show the progress of a request. One whose subject the caller may not see is `not-found`."""
     long_polls: LongPollRequests = request.app.state.held_requests
     return await long_polls.until(
-        lambda: _read(context.database, caller, operation_id),
+        lambda: _read_operation(context.database, caller, operation_id),
         lambda operation: operation.state != "running",
         wait_ms=wait_ms,
     )
 
 
-async def _read(queries: Queries, caller: Principal, operation_id: str) -> OperationShape:
+async def _read_operation(queries: Queries, caller: Principal, operation_id: str) -> OperationShape:
     found: _Progress | None = None
     with contextlib.suppress(Refused):  # a subject that the caller may not see
         found = await _find_progress(queries, caller, operation_id)
@@ -90,7 +90,7 @@ async def _read(queries: Queries, caller: Principal, operation_id: str) -> Opera
 
 
 async def _find_progress(queries: Queries, caller: Principal, operation_id: str) -> _Progress | None:
-    if derived := _DERIVED.fullmatch(operation_id):
+    if derived := _DERIVED_ID.fullmatch(operation_id):
         kind, version, wanted, subject = derived.groups()
         match kind:
             case "spec":
@@ -100,7 +100,7 @@ async def _find_progress(queries: Queries, caller: Principal, operation_id: str)
             case "suspension":
                 return await _of_suspension(queries, caller, subject, since_ms=int(version), wanted=wanted)
             case _:
-                return await _of_verification(queries, caller, subject, before_ms=int(version))
+                return await _of_verification(queries, caller, subject, last_verified_ms=int(version))
     workflow = await instance_workflows.get(queries, operation_id)
     if workflow is None:
         return None
@@ -117,7 +117,8 @@ async def _of_spec(
     A host acts only on the newest spec. That spec includes this change, unless a later request has undone it.
     """
     instance = await lookup.find(queries, instance_id, scope_of(caller))
-    subject, shape = f"instance/{instance.instance_id}", instance_shape(instance, caller)
+    subject = f"instance/{instance.instance_id}"
+    shape = instance_shape(instance, caller)  # its `reason` and `message` are those that the caller may read
     if not may_see_history_at(caller, instance, requested_at_ms):
         return None
     if instance.entry.changed_at_ms < requested_at_ms:
@@ -128,12 +129,13 @@ async def _of_spec(
     is_preparing = instance.state is State.IMPORTING and not imports.is_ready(
         instance.entry, reported=instance.reported
     )
-    # The host has applied the spec, and the guest is merely paused because the disk is full. That counts as success,
-    # except before the instance's first start is over (`provisioning`) or if it is shown with a storage pool.
+    # The host has applied the spec, and the guest is merely paused because the host's disk is full. That counts as
+    # success, except before the instance's first start is over (`provisioning`) or if its disks are in a storage pool.
     is_pooled = pool_disks.is_pooled(instance.entry)
     if is_only_paused(instance.state, reason=instance.reason) and not (instance.provisioning or is_pooled):
         return _Progress(subject, "succeeded", shape.reason, shape.message)
-    if instance.state in (State.FAILED, State.LOST) or (is_preparing and instance.reason):
+    preparation_failed = is_preparing and bool(instance.reason)
+    if instance.state in (State.FAILED, State.LOST) or preparation_failed:
         return _Progress(subject, "failed", shape.reason or instance.state, shape.message)
     if instance.state is State.RUNNING and instance.reason in (ISO_FAILED, ISO_HASH):
         return _Progress(subject, "failed", shape.reason, shape.message)
@@ -178,7 +180,7 @@ async def _of_address(queries: Queries, caller: Principal, workflow: Workflow) -
         return _Progress(subject, "succeeded")
     stored = await floating_addresses.get(queries, [prefix])
     shapes = await addresses.build_address_shapes(queries, list(stored.values()), caller)
-    if not shapes:
+    if not shapes:  # the address was removed since
         return _Progress(subject, *_SUPERSEDED)
     address = shapes[0]
     if address.operation_id != workflow.workflow_id or workflow.state is WorkflowState.CANCELLED:
@@ -209,16 +211,16 @@ async def _of_suspension(
     return _Progress(subject, "running" if customer.unsettled else "succeeded")
 
 
-async def _of_verification(queries: Queries, caller: Principal, name: str, before_ms: int) -> _Progress | None:
-    # Raises if the caller may not see the backup. `before_ms` is when it was last verified before this request.
-    await images.find(queries, name, scope_of(caller))
+async def _of_verification(queries: Queries, caller: Principal, name: str, last_verified_ms: int) -> _Progress | None:
+    """Return the progress of a backup's verification. `last_verified_ms` is the last success before the request."""
+    await images.find(queries, name, scope_of(caller))  # refuses a backup that the caller may not see
     if (backup := (await backups.of_images(queries, [name])).get(name)) is None:
         return None
     if backup.verify_command_id is not None:
         return _Progress(f"image/{name}", "running")
     damage = (await restorable.assess_chains(queries, {name: backup}))[name].damage
     message = (damage or backup.verify_message) if caller.owner is None else ""
-    if (backup.verified_at_ms or 0) > before_ms and not damage:
+    if (backup.verified_at_ms or 0) > last_verified_ms and not damage:
         return _Progress(f"image/{name}", "succeeded", "", message)
     return _Progress(f"image/{name}", "failed", "damaged" if damage else "not-verified", message)
 

@@ -99,17 +99,16 @@ def _shape(
     instance: Instance, workflow: Workflow | None, history: Sequence[Interval], caller: Principal, *, now_ms: int
 ) -> OrderChangeShape:
     spec = instance.entry
-    # The other customers who were billed for this instance under the same order. A shop sees only its own.
-    owners = {interval.owner for interval in history if spec.reference and interval.reference == spec.reference} - {
-        spec.owner
-    }
-    former = sorted(owner for owner in owners if owner.startswith(caller.customer_prefix or ""))
+    # `history` has the intervals for which the instance was billed. A shop sees only its own customers among them.
+    billed_for_order = [interval for interval in history if spec.reference and interval.reference == spec.reference]
+    other_owners = {interval.owner for interval in billed_for_order} - {spec.owner}
+    former_owners = sorted(owner for owner in other_owners if owner.startswith(caller.customer_prefix or ""))
     shape = partial(
         OrderChangeShape,
         instance_id=spec.instance_id,
         name=spec.name,
         owner=spec.owner,
-        former_owners=former,
+        former_owners=former_owners,
         extras=shop_orders.extras_of(spec),
         provider_extras=shop_orders.provider_extras_of(spec),
         provider_backups=spec.backups and spec.shop.provider_backups,

@@ -42,11 +42,11 @@ async def list_outages(
     database = context.database
     if instance_id is not None:
         instance_id = (await lookup.find(database, instance_id, scope_of(caller))).instance_id
-    if (scope := narrowed(caller, owner)) is None:
+    if (scope := narrowed(caller, owner)) is None:  # the caller may not see that owner
         return Page(items=[], next=None)
     now_ms = await controller_runs.now_ms(database)
-    first = charges.day_at(now_ms).replace(day=1) if month is None else date.fromisoformat(f"{month}-01")
-    from_ms, until_ms = charges.start_ms(first), charges.start_ms(charges.month_after(first))
+    first_day = charges.day_at(now_ms).replace(day=1) if month is None else date.fromisoformat(f"{month}-01")
+    from_ms, until_ms = charges.start_ms(first_day), charges.start_ms(charges.month_after(first_day))
     page = await outages.list_page(
         database, scope, instance_id=instance_id, from_ms=from_ms, until_ms=until_ms, after=after or "", page_size=limit
     )
@@ -63,7 +63,7 @@ async def list_outages(
             cause=outage.cause,
             since=rfc3339(outage.since_ms),
             until=rfc3339(outage.until_ms),
-            month=f"{first:%Y-%m}",
+            month=f"{first_day:%Y-%m}",
             duration_ms=outage.duration_ms(from_ms=from_ms, until_ms=min(until_ms, now_ms)),
         )
         for outage in page

@@ -101,7 +101,7 @@ class _OverviewCache:
         async with self._lock:
             if self._cached is None or clock.monotonic_ms() >= self._stale_at_ms:
                 began_ms = clock.monotonic_ms()
-                (hosts, free), counts, instances, sold, troubles = await asyncio.gather(
+                (host_count, free), counts, instances, sold, troubles = await asyncio.gather(
                     overview.free(database),
                     overview.counts(database),
                     fleet_metrics.instances(database),
@@ -109,7 +109,7 @@ class _OverviewCache:
                     _troubles(database),
                 )
                 self._cached = Overview(
-                    hosts=hosts,
+                    hosts=host_count,
                     instances=instances,
                     sold=RoomSums(**sold),
                     free=RoomSums(**free),

@@ -148,16 +148,15 @@ async def _shape(queries: Queries, pool: Pool) -> PoolShape:
 
 
 async def _shapes(queries: Queries, page: list[Pool]) -> list[PoolShape]:
-    names, shapes = [pool.name for pool in page], []
-    is_connected_by_agent, hosts = await pools.get_connected_by_agent(queries), await pools.hosts(queries)
-    provisioned, failures_and_warnings = (
-        await pools.get_provisioned_by_pool(queries, names),
-        await checks.faults(queries, page),
-    )
+    names = [pool.name for pool in page]
+    is_connected_by_agent = await pools.get_connected_by_agent(queries)
+    hosts = await pools.hosts(queries)
+    provisioned = await pools.get_provisioned_by_pool(queries, names)
+    failures_and_warnings = await checks.faults(queries, page)
     # A disk is unconfirmed until an agent has confirmed its last change.
-    problem_disks = [
-        disk for disk in await pool_disks.list_unconfirmed(queries, *names, at_most=_PROBLEMS_MAX) if disk.problem
-    ]
+    unconfirmed_disks = await pool_disks.list_unconfirmed(queries, *names, at_most=_PROBLEMS_MAX)
+    problem_disks = [disk for disk in unconfirmed_disks if disk.problem]
+    shapes = []
     for pool in page:
         problems = [
             pool.problem,

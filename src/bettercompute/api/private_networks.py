@@ -116,14 +116,15 @@ async def change_private_network(
     owner: OwnerQuery = None,
 ) -> PrivateNetworkShape:
     """Add a subnet, remove an unused one, or set its name servers, allocation pools and gateway."""
-    ip_range, owner = private_cards.parse_range(request.range) if request.range else None, owner_named(caller, owner)
+    ip_range = private_cards.parse_range(request.range) if request.range else None
+    owner = owner_named(caller, owner)
 
     async def work(transaction: Transaction) -> PrivateNetworkShape:
         network = await private_networks.find(transaction, name, owner=owner)
         if changes_subnets := bool(request.add_range or request.remove_range):
             # The members' specs change below, and the locks for that must be taken before the network's lock.
             await subnet_routes.lock_hosts(transaction, network)
-        if request.range is not None:
+        if request.range is not None:  # an empty text removes the range
             network = await private_networks.set_range(context, transaction, network, ip_range, set_by=caller.name)
         settings = request.model_dump(include=_SETTINGS)
         changed = await private_networks.configure(context, transaction, network, **settings, set_by=caller.name)
@@ -161,11 +162,9 @@ async def label_private_network(
     owner: OwnerQuery = None,
 ) -> PrivateNetworkShape:
     """Change the title or the labels of a private network."""
-    requester, change, owner = (
-        asker_of(context, caller),
-        LabelChange(**request.model_dump()),
-        owner_named(caller, owner),
-    )
+    requester = asker_of(context, caller)
+    change = LabelChange(**request.model_dump())
+    owner = owner_named(caller, owner)
 
     async def work(transaction: Transaction) -> PrivateNetworkShape:
         network = await labelling.label_network(requester, transaction, name, change, owner=owner)

@@ -29,7 +29,7 @@ MEDIA_TYPE = "application/problem+json"
 _log = structlog.get_logger(__name__)
 
 # The HTTP status for each gRPC status.
-_HTTP = {
+_HTTP_STATUSES = {
     Status.INVALID_ARGUMENT: HTTPStatus.BAD_REQUEST,
     Status.NOT_FOUND: HTTPStatus.NOT_FOUND,
     Status.ALREADY_EXISTS: HTTPStatus.CONFLICT,
@@ -62,8 +62,9 @@ def problem(
 ) -> JSONResponse:
     """Return the response for one problem. `more` holds its extension members."""
     title = HTTPStatus(status).phrase
+    fix = fix or fix_in(detail)
     # A lone surrogate in the caller's input must not break the error response that quotes it.
-    detail, fix = (text.encode("utf-8", "backslashreplace").decode() for text in (detail, fix or fix_in(detail)))
+    detail, fix = (text.encode("utf-8", "backslashreplace").decode() for text in (detail, fix))
     body = {"type": "about:blank", "title": title, "status": int(status), "detail": detail, "reason": reason, **more}
     body |= {"code": code or reason, "problem": detail.removesuffix(f": {fix}"), "fix": fix}
     return JSONResponse(body, status_code=status, media_type=MEDIA_TYPE, headers=headers)
@@ -81,7 +82,7 @@ def answer(error: BetterComputeError, *, path: str) -> JSONResponse:
     if isinstance(error, Unavailable) and error.reason == Reason.DATABASE:
         _log.warning("the api cannot use the database", path=path, error=str(error))
         detail = "the database is unavailable: try again soon; the control plane's log says why"
-    status = _HTTP.get(Status(error.status), HTTPStatus.INTERNAL_SERVER_ERROR)
+    status = _HTTP_STATUSES.get(Status(error.status), HTTPStatus.INTERNAL_SERVER_ERROR)
     headers = {}
     if status == HTTPStatus.UNAUTHORIZED:
         headers["www-authenticate"] = "Bearer"
@@ -93,7 +94,7 @@ def answer(error: BetterComputeError, *, path: str) -> JSONResponse:
 def install(app: FastAPI) -> None:
     """Make every error of `app` a problem document; a bug is logged, and answered without details."""
 
-    async def own_error(request: Request, error: Exception) -> JSONResponse:
+    async def on_own_error(request: Request, error: Exception) -> JSONResponse:
         assert isinstance(error, BetterComputeError)
         attempts = getattr(request.app.state, "refused_attempts", None)
         if attempts is not None and error.status == Status.PERMISSION_DENIED:
@@ -110,16 +111,16 @@ def install(app: FastAPI) -> None:
                 error = wording.for_shop(error)
         return answer(error, path=request.url.path)
 
-    async def validation(request: Request, error: Exception) -> JSONResponse:
+    async def on_invalid_request(request: Request, error: Exception) -> JSONResponse:
         assert isinstance(error, RequestValidationError)
         errors = error.errors()
         status = HTTPStatus.UNPROCESSABLE_ENTITY if validation_errors.in_body(errors) else HTTPStatus.BAD_REQUEST
-        body = self_service.body_of(request.scope.get("route"))
-        fields = [field.alias or name for name, field in body.model_fields.items()] if body else []
-        detail = validation_errors.sentences(errors, fields=fields, body=body)
+        body_model = self_service.body_of(request.scope.get("route"))
+        fields = [field.alias or name for name, field in body_model.model_fields.items()] if body_model else []
+        detail = validation_errors.sentences(errors, fields=fields, body=body_model)
         return problem(status, detail, reason="invalid-request")
 
-    async def http(request: Request, error: Exception) -> JSONResponse:
+    async def on_http_exception(request: Request, error: Exception) -> JSONResponse:
         assert isinstance(error, HTTPException)
         if isinstance(error.__cause__, ValueError | RecursionError):  # FastAPI wraps the JSON parser's errors
             detail = (
@@ -129,12 +130,12 @@ def install(app: FastAPI) -> None:
         detail = str(error.detail)
         route = f"{request.method} {shown(request.url.path)}"
         if error.status_code == HTTPStatus.METHOD_NOT_ALLOWED:
-            allowed = ", ".join(_methods(request, request.url.path))
+            allowed = ", ".join(_allowed_methods(request, request.url.path))
             detail = f"there is no {route}: this path takes {allowed}; /openapi.json lists all routes"
             return problem(error.status_code, detail, reason="http", headers={"allow": allowed})
         if error.status_code == HTTPStatus.NOT_FOUND:
             detail = f"there is no {route}: /openapi.json lists all routes"
-            if (path := request.url.path.rstrip("/")) != request.url.path and _methods(request, path):
+            if (path := request.url.path.rstrip("/")) != request.url.path and _allowed_methods(request, path):
                 # For clients that do not follow redirects, the body says what is wrong.
                 detail = f"there is no {route}: leave out the slash at its end"
                 location = {"location": str(request.url.replace(path=path))}
@@ -143,16 +144,16 @@ def install(app: FastAPI) -> None:
         reason = _REASONS.get(HTTPStatus(error.status_code), "http")
         return problem(error.status_code, detail, reason=reason, headers=headers)
 
-    async def bug(request: Request, error: Exception) -> JSONResponse:
+    async def on_bug(request: Request, error: Exception) -> JSONResponse:
         return _internal_error(error, path=request.url.path)
 
-    app.add_exception_handler(BetterComputeError, own_error)
-    app.add_exception_handler(RequestValidationError, validation)
-    app.add_exception_handler(HTTPException, http)
-    app.add_exception_handler(Exception, bug)
+    app.add_exception_handler(BetterComputeError, on_own_error)
+    app.add_exception_handler(RequestValidationError, on_invalid_request)
+    app.add_exception_handler(HTTPException, on_http_exception)
+    app.add_exception_handler(Exception, on_bug)
 
 
-def _methods(request: Request, path: str) -> list[str]:
+def _allowed_methods(request: Request, path: str) -> list[str]:
     """Return the methods allowed on a path. The framework lists only those of the first matching route."""
     known = getattr(request.app.state, "routes", request.app.routes)
     routes = [route for route in known if isinstance(route, Route) and route.path_regex.match(path)]

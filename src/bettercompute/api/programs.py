@@ -25,6 +25,8 @@ def program_of(kind: str, payload: Mapping[str, Any], *, login: Login) -> str:
     if not scripts.is_script(KINDS.get(kind)) or not scripts.is_shown(kind, login=login):
         return ""
     lines = [line for line in str(payload.get("script") or "").splitlines() if line.strip()]
+    # Skip comments and lines such as `set -eu`, unless the script has nothing else.
     code = [line for line in lines if not line.lstrip().startswith(("#", "set -"))] or lines
     first = printable(code[0] if code else shlex.join(map(str, payload.get("argv") or ()))[: 2 * CHARACTERS_MAX])
-    return f"{first[:CHARACTERS_MAX]} …" if len(code) > 1 or len(first) > CHARACTERS_MAX else first
+    is_cut = len(code) > 1 or len(first) > CHARACTERS_MAX
+    return f"{first[:CHARACTERS_MAX]} …" if is_cut else first

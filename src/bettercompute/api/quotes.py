@@ -125,7 +125,8 @@ async def quote_volume(
     plan: Annotated[Text | None, Query(description="The plan in whose storage pool it is made.")] = None,
 ) -> QuoteShape:
     """Return what a volume that outlives instances would cost."""
-    database, former_bytes = context.database, 0
+    database = context.database
+    former_bytes = 0
     if name is not None:
         volume = await standalone.find(database, name, owner=caller.owner)
         pool, former_bytes = volume.pool, volume.size_bytes
@@ -158,7 +159,7 @@ async def quote_instance(
     """Return what an instance costs, or would cost after a change. Without self-service, a customer gets licences."""
     settings = Settings(
         add_volumes=add_volumes,
-        grow_volumes=dict(map(_new_size, grow_volumes)),
+        grow_volumes=dict(map(_parse_new_size, grow_volumes)),
         remove_volumes=remove_volumes,
         backups=backups,
     )
@@ -183,7 +184,8 @@ async def quote_instance(
         quote = quotes.licences_only(quote)
     # A shop bills this instance at its own price, so hide from the customer what the shop's order covers.
     if caller.owner is not None and await shop_orders.is_billed(context.database, instance.entry):
-        quote, is_complete = quotes.exclude_covered_by_order(quote, instance.entry), False
+        quote = quotes.exclude_covered_by_order(quote, instance.entry)
+        is_complete = False
     shape = await _shape(context.database, quote, complete=is_complete)
     grows_without_restart = await lifecycle.grows_without_restart(context.database, instance, settings.grow_volumes)
     return shape.model_copy(update={"grows_without_restart": grows_without_restart})
@@ -236,7 +238,7 @@ async def quote_server(
     return await _shape(context.database, await quotes.of_rented_server(context.database, rental))
 
 
-def _new_size(text: str) -> tuple[str, int]:
+def _parse_new_size(text: str) -> tuple[str, int]:
     if (parts := _NEW_SIZE.fullmatch(text)) is None:
         raise refuse(Reason.BAD_REQUEST, f"grow_volumes has {shown(text)}: write a volume's id, = and its new bytes")
     return parts[1], int(parts[2])
@@ -267,12 +269,13 @@ async def _shape(queries: Queries, quote: Quote, *, complete: bool = True) -> Qu
 
 
 def _line_shape(line: QuotedLine) -> QuoteLineShape:
-    meter, (price, per, cap) = line.meter, line.rate
+    meter = line.meter
+    price, per, cap = line.rate
     is_in_bytes = meter.kind in KINDS_METERED_IN_BYTES
     return QuoteLineShape(
         kind=meter.kind,
         item=meter.shown_item,
-        quantity=exact(meter.size * MILLION // (GIB if is_in_bytes else 1)),
+        quantity=exact(meter.size * MILLION // (GIB if is_in_bytes else 1)),  # `exact` takes millionths
         unit="GiB" if is_in_bytes else "",
         price=None if price is None else exact(price),
         per=per,

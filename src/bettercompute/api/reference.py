@@ -63,18 +63,18 @@ router = APIRouter()
 @router.api_route("/openapi.json", methods=["GET", "HEAD"], include_in_schema=False)
 async def openapi(request: Request) -> Response:
     """Return the document."""
-    document, _ = await _published(request.app)
+    document, _ = await _document_and_page(request.app)
     return Response(document, media_type="application/json")
 
 
 @router.get("/docs", include_in_schema=False)
 async def reference(request: Request) -> HTMLResponse:
     """Return the page."""
-    _, page = await _published(request.app)
+    _, page = await _document_and_page(request.app)
     return HTMLResponse(page, headers=_HEADERS)
 
 
-async def _published(app: FastAPI) -> tuple[bytes, bytes]:
+async def _document_and_page(app: FastAPI) -> tuple[bytes, bytes]:
     """Return the document and the page.
 
     Building them takes seconds, and anyone may request them without a token. So they are built only once, in a thread.
@@ -127,8 +127,9 @@ def _operation(operation: _Json, schemas: _Json) -> Iterator[str]:
         parameters = [parameter for parameter in operation.get("parameters", ()) if parameter["in"] == place]
         yield _table(caption, map(_parameter, parameters))
     if body := operation.get("requestBody"):
-        name = body["content"].get("application/json", {}).get("schema", {}).get("$ref", "").rpartition("/")[2]
-        yield _table(f"Body: {_content(body)}", _fields(schemas.get(name, {})) or [_row(_prose(body))])
+        model_ref = body["content"].get("application/json", {}).get("schema", {}).get("$ref", "")
+        model = schemas.get(model_ref.rpartition("/")[2], {})  # empty if the body is no model, as for an upload
+        yield _table(f"Body: {_content(body)}", _fields(model) or [_row(_prose(body))])
     answers = {status.replace("default", "error"): response for status, response in operation["responses"].items()}
     yield _table(
         "Answers", (_row(status, _content(response), _prose(response)) for status, response in answers.items())
@@ -163,9 +164,10 @@ def _parameter(parameter: _Json) -> str:
 
 
 def _field(name: str, schema: _Json, *, required: bool) -> str:
+    # An optional field has its limits inside `anyOf`, and its default beside that.
     facts = {key: value for part in (*schema.get("anyOf", ()), schema) for key, value in part.items()}
     notes = [
-        form.format(json.dumps(int(value) if isinstance(value, float) and value.is_integer() else value))
+        form.format(json.dumps(int(value) if isinstance(value, float) and value.is_integer() else value))  # 1, not 1.0
         for key, form in _LIMITS.items()
         if (value := facts.get(key)) is not None and value not in _ANY_INTEGER
     ]
@@ -213,7 +215,7 @@ def _link(anchor: str, text: str) -> str:
 
 def _table(caption: str, rows: Iterable[str]) -> str:
     body = "".join(rows)
-    return body and f"<table><caption>{caption}</caption>{body}</table>"
+    return f"<table><caption>{caption}</caption>{body}</table>" if body else ""
 
 
 def _row(*cells: str) -> str:

@@ -67,7 +67,9 @@ async def claim(request: HTTPConnection) -> None:
         await request.scope[_ASGI_SCOPE_KEY].claim(request)
 
 
-class _Repeated(Exception):
+class _Replay(Exception):
+    """Stops a repeated request before its route runs, and carries the first response to the middleware."""
+
     def __init__(self, response: Response) -> None:
         self.response = response
 
@@ -84,7 +86,7 @@ class RepeatedRequestsMiddleware:
             await self._app(scope, receive, send)
             return
 
-        async def send_marked(message: Message) -> None:
+        async def send_and_mark_replay(message: Message) -> None:
             if (
                 message["type"] == "http.response.start"
                 and message["status"] < HTTPStatus.BAD_REQUEST
@@ -93,17 +95,19 @@ class RepeatedRequestsMiddleware:
                 MutableHeaders(scope=message)[REPLAYED_HEADER] = "true"
             await send(message)
 
-        keyed = _KeyedRequest(scope["app"].state.context.database, scope, receive, send_marked)
+        keyed = _KeyedRequest(scope["app"].state.context.database, scope, receive, send_and_mark_replay)
         scope[_ASGI_SCOPE_KEY] = keyed
-        # `claims.replayed` tells `send_marked` that the request is a repetition, whichever code has claimed its key.
+        # `idempotency.claim` sets `claims.replayed` through a context variable, also when `Once` calls it.
         with idempotency.watching_claims() as claims:
             try:
                 await self._app(scope, keyed.receive, keyed.send)
-            except _Repeated as repeated:
-                await repeated.response(scope, receive, send_marked)
+            except _Replay as repeated:
+                await repeated.response(scope, receive, send_and_mark_replay)
 
 
 class _KeyedRequest:
+    """One request with a key. It wraps `receive` to hash the body, and `send` to store the response."""
+
     def __init__(self, database: Database, scope: Scope, receive: Receive, send: Send) -> None:
         headers = Headers(scope=scope)
         self._database = database
@@ -121,7 +125,7 @@ class _KeyedRequest:
         self._body_sha256 = hashlib.sha256()
         self._body_is_read = False
         self._claimed_by: str | None = None
-        self._answer: list[Message] = []
+        self._held_messages: list[Message] = []
 
     async def claim(self, request: Request) -> None:
         if self._why_ignored:
@@ -133,7 +137,7 @@ class _KeyedRequest:
         principal = authenticated(request).name
         digest = self._digest
 
-        async def take(transaction: Transaction) -> Mapping[str, Any] | None:
+        async def claim_or_read(transaction: Transaction) -> Mapping[str, Any] | None:
             stored = await idempotency.claim(transaction, principal=principal, key=digest.hex(), request_sha256=digest)
             if stored is None:
                 await idempotency.complete(
@@ -142,13 +146,13 @@ class _KeyedRequest:
             return stored
 
         for _ in range(round(_WAIT_S / _POLL_S)):
-            stored = await self._database.retrying(take)
-            if stored is None:
+            stored = await self._database.retrying(claim_or_read)
+            if stored is None:  # this is the first request
                 self._claimed_by = principal
                 return
             if "sealed" in stored:
-                raise _Repeated(await self._first_answer(request, stored["sealed"]))
-            if not stored["running"]:
+                raise _Replay(await self._first_answer(request, stored["sealed"]))
+            if not stored["running"]:  # the first request has failed, perhaps after its commit
                 break
             await asyncio.sleep(_POLL_S)
         raise self._conflict(
@@ -163,7 +167,7 @@ class _KeyedRequest:
             raise self._conflict(
                 "was used in another session, and only that one gets the answer again: use a new key for each request"
             ) from None
-        if first["request_body_sha256"] is not None:
+        if first["request_body_sha256"] is not None:  # None: the route did not read its whole body
             # Read the body only so that `receive` hashes it.
             async for _ in request.stream():
                 pass
@@ -182,26 +186,26 @@ class _KeyedRequest:
         return message
 
     async def send(self, message: Message) -> None:
-        begins = message["type"] == "http.response.start"
-        if begins and self._why_ignored:
+        is_start = message["type"] == "http.response.start"
+        if is_start and self._why_ignored:
             MutableHeaders(scope=message)["idempotency-key-ignored"] = self._why_ignored
         if self._claimed_by is None:
             await self._send(message)
             return
         # Hold the response back until it is complete and stored.
-        self._answer.append(message)
-        if begins or message.get("more_body", False):
+        self._held_messages.append(message)
+        if is_start or message.get("more_body", False):
             return
         try:
             await self._database.retrying(self._store_outcome)
         except BetterComputeError as error:
             _log.warning("the answer to a request with an idempotency key was not stored", error=str(error))
-        for part in self._answer:
+        for part in self._held_messages:
             await self._send(part)
 
     async def _store_outcome(self, transaction: Transaction) -> None:
         assert self._claimed_by is not None, "only the answer of a claim is kept"
-        start, *parts = self._answer
+        start, *parts = self._held_messages
         body = b"".join(part.get("body", b"") for part in parts)
         stored: dict[str, Any]
         if start["status"] < HTTPStatus.BAD_REQUEST:
