@@ -117,7 +117,7 @@ def backup(
     from bettercompute.server.continuous import settings
 
     interrupt_by_signals()
-    adopt_database_variables(config)
+    adopt_database_variables(config)  # sets the service's PG* variables, such as PGPASSWORD, in this process
     now_ms = time.time_ns() // 1_000_000
     if keep is not None:
         file = backup_series.next_file(file, now_ms=now_ms)
@@ -192,12 +192,12 @@ def mark_restored(config: ConfigFile = None, json: Json = False) -> None:
     """
     from bettercompute.server import backup as backups
 
-    database_label, waiting = output.run(lambda: with_dsn(config, backups.mark_restored))
+    database_label, held_work = output.run(lambda: with_dsn(config, backups.mark_restored))
     if json:
-        output.print_json({"database": database_label, "waiting": dict(waiting)})
+        output.print_json({"database": database_label, "waiting": dict(held_work)})
         return
     output.console.print(f"marked {database_label} as restored", markup=False)
-    print_recovery_notes(waiting, config)
+    print_recovery_notes(held_work, config)
 
 
 def with_dsn(config_path: Path | None, work: Callable[[str], Awaitable[T]], *, make: bool = False) -> tuple[str, T]:

@@ -83,8 +83,11 @@ def dev(
     if with_showcase:
         from bettercompute.testing.rack.programs import missing_packages
 
-        nodes, runtime, instances, gpus = max(nodes, 3), runtime or guests.SIMULATED_RUNTIME, instances or 2, gpus or 4
-        machines = machines or (0 if missing_packages() else 2)
+        nodes = max(nodes, 3)
+        runtime = runtime or guests.SIMULATED_RUNTIME
+        instances = instances or 2
+        gpus = gpus or 4
+        machines = machines or (0 if missing_packages() else 2)  # simulated machines need programs of this host
         pool = pool or ("demo" if runtime == guests.SIMULATED_RUNTIME else None)
     guests.check_options(runtime=runtime, accelerator=accelerator, nodes=nodes, instances=instances, gpus=gpus)
     dev_pool.check_option(pool, runtime=runtime)
@@ -158,6 +161,7 @@ def _dev(options: _Options, *, config: Path | None) -> None:
         )
         if options.shows_portal:
             hosting = replace(hosting, sites=showcase_portal.SITES)
+            # The sample settings apply only to sections that --config has left out.
             if "api" not in user_config.model_fields_set:
                 api = ApiSection(openstack=True, portal_token_days=90)
                 user_config = user_config.model_copy(update={"api": api})
@@ -173,10 +177,12 @@ def _dev(options: _Options, *, config: Path | None) -> None:
 async def _run(
     home: Path, dsn: str, options: _Options, *, user_config: ServerConfig, hosting: Hosting, began_at: float
 ) -> None:
+    """Start the stack, fill it with sample data, run the demo, and wait for Ctrl-C."""
     from bettercompute.server.dev import STORAGE_AGENT, dev_stack
     from bettercompute.system import system_world
 
-    stop, nodes, json, runtime = stop_event(), options.nodes, options.json, options.runtime
+    stop = stop_event()
+    nodes, json, runtime = options.nodes, options.json, options.runtime
     _say(
         f"starting the control plane and joining {output.pluralize(nodes, 'node')}"
         if nodes
@@ -259,7 +265,10 @@ def _rack(stack: DevStack, *, machines: int) -> contextlib.AbstractAsyncContextM
 
 
 async def _until_connected(client: ApiClient, node_ids: list[str], stop: asyncio.Event) -> list[str]:
-    """Wait until the nodes are connected, and return their ids. Locked, revoked and forgotten nodes are left out."""
+    """Wait until the nodes are connected, and return their ids, or none once `stop` is set.
+
+    Locked, revoked and forgotten nodes are left out.
+    """
     deadline = time.monotonic() + CONNECT_S
     while node_ids and not stop.is_set():
         # Count only the newest gateway: after a crash or a restore, nodes may still appear connected to an old one.

@@ -90,11 +90,13 @@ async def _copy(
     open_source: Callable[[], AbstractAsyncContextManager[Device]],
     progress: Callable[[CopyState], None],
 ) -> CopyState:
-    state, clock = CopyState(), asyncio.get_running_loop().time
-    advanced_at, pause_s = clock(), RESUME_S_MIN
+    state = CopyState()
+    clock = asyncio.get_running_loop().time
+    advanced_at = clock()  # when an attempt last made progress
+    pause_s = RESUME_S_MIN
 
-    def changed() -> None:
-        progress(replace(state))
+    def report_progress() -> None:
+        progress(replace(state))  # a copy, because the pass goes on changing `state`
 
     while True:
         attempt: DiskPass | None = None
@@ -105,8 +107,9 @@ async def _copy(
                 if isinstance(tunnel, Closed):
                     raise _error_of(tunnel)
                 with contextlib.closing(tunnel):
-                    attempt = DiskPass(tunnel, source, last=request.last, state=state, changed=changed)
-                    if (closed := await attempt.run()).reason:
+                    attempt = DiskPass(tunnel, source, last=request.last, state=state, changed=report_progress)
+                    closed = await attempt.run()
+                    if closed.reason:  # empty if the host has stored the whole disk
                         raise _error_of(closed)
                 return state
         except OSError:
@@ -121,7 +124,7 @@ async def _copy(
                 problem = f"{error.message}. The same command goes on from what the host has"
                 raise Unavailable(problem, reason=error.reason) from None
             state.waiting = error.message
-            changed()
+            report_progress()
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, RESUME_S_MAX)
 

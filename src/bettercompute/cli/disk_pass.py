@@ -67,7 +67,7 @@ class DiskPass:
         """Whether the host has flushed anything on this connection."""
         self._tunnel = tunnel
         self._source = source
-        self._last = last
+        self._is_last_pass = last
         self._key = b""
         """The key for the hashes. Empty: the host has sent none."""
         self._state = state
@@ -103,10 +103,10 @@ class DiskPass:
         decoder = disk_frames.Decoder()
         while not isinstance(frame := await self._tunnel.receive(), Closed):
             for message in decoder.feed(frame.data) if isinstance(frame, Data) else ():
-                self._take(message)
+                self._handle_message(message)
         return frame
 
-    def _take(self, message: Message) -> None:
+    def _handle_message(self, message: Message) -> None:
         match message:
             case Size(size_bytes) if self._host_blocks is None:
                 if size_bytes < self._source.size_bytes:
@@ -122,7 +122,8 @@ class DiskPass:
                 else:
                     self._blocks.set_result(range(end, self._host_blocks))
                 self._stored_blocks = end
-                self._state.done_bytes, self._state.waiting = min(end * BLOCK_BYTES, self._source.size_bytes), ""
+                self._state.done_bytes = min(end * BLOCK_BYTES, self._source.size_bytes)
+                self._state.waiting = ""
                 self._changed()
             case Zeros() | Hash() if self._has_begun and self._offers.qsize() < WINDOW_BLOCKS:
                 self._offers.put_nowait(message)
@@ -130,7 +131,8 @@ class DiskPass:
                 raise unexpected_message_error(f"a message `{type(message).__name__}` out of place")
 
     async def _send(self) -> None:
-        async with contextlib.aclosing(self._source.scan([await self._blocks])) as batches:
+        blocks = await self._blocks  # known once the first `Stored` has arrived
+        async with contextlib.aclosing(self._source.scan([blocks])) as batches:
             async for batch in batches:
                 data = disk_frames.encode(*await self._answers(batch))
                 await self._tunnel.send(data)
@@ -139,11 +141,12 @@ class DiskPass:
                 self._changed()
 
     async def _answers(self, batch: Sequence[BlockRun]) -> list[Message]:
+        """Return the answers to the host's offers for these runs of the source, and count the verified bytes."""
         pairs = [pair for run in batch for pair in await self._with_offers(run)]
         # If the host has zeros and the source has data, they differ, so no hash is needed to compare them.
         # The last pass hashes all data anyway, so that every block is verified.
         digests = await self._source.digests(
-            (run for run, host_hash in pairs if host_hash or self._last), key=self._key
+            (run for run, host_hash in pairs if host_hash or self._is_last_pass), key=self._key
         )
         answers: list[Message] = []
         for run, host_hash in pairs:
@@ -154,8 +157,8 @@ class DiskPass:
             elif host_hash and host_hash == digest:
                 answers.append(Same(1))
             else:
-                answers.append(Block.of(run.data, digest if self._last else b""))
-            if digest and (self._last or digest == host_hash):
+                answers.append(Block.of(run.data, digest if self._is_last_pass else b""))
+            if digest and (self._is_last_pass or digest == host_hash):
                 self._state.verified_bytes += min(BLOCK_BYTES, self._source.size_bytes - run.blocks.start * BLOCK_BYTES)
         return answers
 

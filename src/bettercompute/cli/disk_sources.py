@@ -28,7 +28,7 @@ from bettercompute.transport.disks.qemu_nbd import extract_error_message, has_di
 __all__: list[str] = []
 
 _FORMATS: Final = ("raw", "qcow2", "vmdk", "vdi", "vhdx", "vpc", "qed")
-_WITH_BACKING: Final = ("qcow2", "vmdk", "qed")
+_FORMATS_WITH_BACKING: Final = ("qcow2", "vmdk", "qed")
 _ON_THE_NETWORK: Final = re.compile(r"(rbd|iscsi|iser|nbd|gluster|nfs)(\+[a-z]+)?:")
 _LAYERS_MAX: Final = 64
 _INFO_TIMEOUT_S: Final = 60
@@ -77,7 +77,9 @@ async def open_source_disk(source: SourceDisk, *, in_use: bool = True) -> AsyncI
 
     `in_use` allows a running guest to have the disk open. Without it, QEMU refuses a qcow2 file that is being written.
     """
-    async with serve_disk("--read-only", *await asyncio.to_thread(_arguments, source, in_use=in_use)) as device:
+    async with serve_disk(
+        "--read-only", *await asyncio.to_thread(_qemu_nbd_arguments, source, in_use=in_use)
+    ) as device:
         yield device
 
 
@@ -88,7 +90,7 @@ def refuse_unreadable_source(
     return refuse(Reason.BAD_REQUEST, printable(f"the disk {source.name} cannot be read ({why})"), fix=fix)
 
 
-def _arguments(source: SourceDisk, *, in_use: bool) -> tuple[str, ...]:
+def _qemu_nbd_arguments(source: SourceDisk, *, in_use: bool) -> tuple[str, ...]:
     if _ON_THE_NETWORK.match(source.name) and source.format == "raw":
         return "--format=raw", source.name
     if not source.name.startswith("/"):
@@ -114,12 +116,13 @@ def _layer(source: SourceDisk, path: str, stated_format: str, *, depth: int) -> 
         )
     file = {"driver": "host_device" if stat.S_ISBLK(mode) else "file", "filename": path}
     layer: dict[str, Any] = {"driver": stated_format, "file": file}
-    if stated_format not in _WITH_BACKING:
+    if stated_format not in _FORMATS_WITH_BACKING:
         return layer
     # An explicit null keeps QEMU from opening the backing file that the image names.
     layer["backing"] = None
     info = _image_info(source, layer)
     details = info.get("format-specific", {}).get("data", {})
+    # An image can name other files in three ways: a qcow2 data file, the extents of a VMDK, and a backing file.
     if data_file := details.get("data-file"):
         named, _ = _require_allowed_file(source, data_file, named_in=path)
         layer["data-file"] = _layer(source, named, "raw", depth=depth)["file"]

@@ -38,7 +38,7 @@ def pause(
     """
     ttl_ms = None if ttl is None else parse_duration_ms(ttl, option="--ttl")
     body = {"kind": kind, "reason": reason, "ttl_ms": ttl_ms}
-    state = _ask(api, lambda client: client.post("/v1/dispatch/pause", body))
+    state = _request(api, lambda client: client.post("/v1/dispatch/pause", body))
     _print(state, json=json)
     if state["heedless_gateways"]:
         output.fail(_describe_old_gateways(state))
@@ -52,9 +52,10 @@ def resume(
     json: Json = False,
 ) -> None:
     """Lift a pause, so that the waiting commands are sent. Exit code 1 if only other pauses are in force."""
-    state = _ask(api, lambda client: client.post("/v1/dispatch/resume", {"kind": kind}))
+    state = _request(api, lambda client: client.post("/v1/dispatch/resume", {"kind": kind}))
     if state["lifted"] and not json:
         output.console.print(f"dispatch of {kind or 'all kinds'} is resumed", markup=False)
+    # After the last pause was lifted, the line above says it all.
     if json or state["pauses"] or not state["lifted"]:
         _print(state, json=json)
     if state["pauses"] and not state["lifted"]:
@@ -64,16 +65,16 @@ def resume(
 @app.command()
 def show(api: Api = None, json: Json = False) -> None:
     """Show who has paused what, and why."""
-    state = _ask(api, lambda client: client.get("/v1/dispatch"))
+    state = _request(api, lambda client: client.get("/v1/dispatch"))
     _print(state, json=json)
     if state["pauses"] and state["heedless_gateways"]:
         output.note(_describe_old_gateways(state))
 
 
-def _ask(api: str | None, request: Callable[[ApiClient], Any]) -> Any:
+def _request(api: str | None, request: Callable[[ApiClient], Any]) -> Any:
     """Send a request, and exit with an explanation if the control plane is too old to have these routes."""
 
-    def ask() -> Any:
+    def send() -> Any:
         try:
             return request(ApiClient.from_environment(api))
         except Refused as refusal:
@@ -84,14 +85,17 @@ def _ask(api: str | None, request: Callable[[ApiClient], Any]) -> Any:
                 "and `nodes lock` stop work there"
             )
 
-    return output.run(ask)
+    return output.run(send)
 
 
 def _print(state: dict[str, Any], *, json: bool) -> None:
     if json:
         output.print_json(state)
         return
-    for line in map(describe_pause, state["pauses"]) if state["pauses"] else ["dispatch is not paused"]:
+    if not state["pauses"]:
+        output.console.print("dispatch is not paused", markup=False)
+        return
+    for line in map(describe_pause, state["pauses"]):
         output.console.print(line, markup=False)
 
 

@@ -51,6 +51,7 @@ def events(
             recent = _newest(client, limit or SHOWN_BEFORE, filters)
             for event in recent:
                 _print(event, json=False)
+            # Follow from the last printed event, so that none is missed in between.
             filters["after"] = recent[-1]["position"] if recent else None
         output.run(lambda: _follow(client, filters, json=json))
         return

@@ -59,9 +59,9 @@ def run(options: argparse.Namespace) -> int:
         raise refuse(Reason.BAD_REQUEST, f"exec takes no user, as in {node}: write `exec --user {account} {name}`")
     on_terminal = os.isatty(0) and not options.no_input
     variables = _variables(options.env)
-    size = None
+    terminal_size = None  # None: the program gets no terminal
     if options.tty or (not argv and on_terminal):
-        size = TerminalSize(*window_size())
+        terminal_size = TerminalSize(*window_size())
         local_variables = {name: environment()[name] for name in TERMINAL_VARIABLES if environment().get(name)}
         variables = {**local_variables, **variables}
     root, user = choose_user(options.user, root=options.root)
@@ -71,12 +71,13 @@ def run(options: argparse.Namespace) -> int:
         user=user,
         directory=options.directory,
         environment=variables,
-        terminal=size,
+        terminal=terminal_size,
         why=options.why,
     )
     parse_request(request_fields(request))  # validate locally, without a round trip to the API
     api = ApiClient.from_environment(options.api)
-    return asyncio.run(_run(api, node, request, with_input=not options.no_input, raw=size is not None and on_terminal))
+    uses_raw_terminal = terminal_size is not None and on_terminal
+    return asyncio.run(_run(api, node, request, with_input=not options.no_input, raw=uses_raw_terminal))
 
 
 async def _run(api: ApiClient, node: str, request: ExecRequest, *, with_input: bool, raw: bool) -> int:
@@ -98,12 +99,12 @@ async def _run(api: ApiClient, node: str, request: ExecRequest, *, with_input: b
 
 async def _in_terminal(tunnel: ClientTunnel) -> Closed:
     loop = asyncio.get_running_loop()
-    with RawTerminal(0, 1 if os.isatty(1) else None) as terminal:
+    with RawTerminal(keyboard=0, window=1 if os.isatty(1) else None) as terminal:
 
         def sync_size() -> None:
             tunnel.resize(*window_size())
 
-        def on_resume() -> None:
+        def on_resume() -> None:  # the shell may have changed the terminal's mode while this process was stopped
             terminal.apply()
             sync_size()
 

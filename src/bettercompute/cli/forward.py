@@ -78,7 +78,7 @@ class Listener:
 def parse_forwarding(text: str) -> Forwarding:
     """Parse `5432`, `8080:80`, `8080:10.0.0.5:80` or `8080:[fd00::1]:80`. Refuses everything else."""
     match = _PORTS.fullmatch(text.strip())
-    if match is not None and (match["local"] or not match["host"]):
+    if match is not None and (match["local"] or not match["host"]):  # a host needs a local port before it
         remote_port = int(match["remote"])
         local_port = int(match["local"] or remote_port)
         if local_port <= PORT_MAX and 0 < remote_port <= PORT_MAX:
@@ -111,6 +111,7 @@ def run(options: argparse.Namespace) -> int:
             port=forwarding.port,
             request=TcpRequest(host=forwarding.host, port=forwarding.host_port, why=options.why),
             target=authority_of(forwarding.host, forwarding.host_port),
+            # For port 80, suggest 10080.
             other_port=f"{10_000 + forwarding.port % 10_000}:{authority_of(forwarding.host, forwarding.host_port)}",
         )
         for forwarding in forwardings
@@ -122,7 +123,8 @@ def run(options: argparse.Namespace) -> int:
 def _parse_with_localhost_default(text: str) -> Forwarding:
     """Parse a forwarding with the default host `localhost`, for which the node tries both 127.0.0.1 and ::1."""
     forwarding = parse_forwarding(text)
-    return forwarding if text.count(":") > 1 else replace(forwarding, host="localhost")
+    names_host = text.count(":") > 1
+    return forwarding if names_host else replace(forwarding, host="localhost")
 
 
 def _check_node(api: ApiClient, name: str) -> None:
@@ -212,7 +214,8 @@ class _Forwarder:
     async def _forward(self, connection: socket.socket, listener: Listener) -> None:
         """Forward one connection. On failure, print a line and reset it."""
         try:
-            if not await self._through_shared_tunnel(connection, listener):
+            was_handled = await self._through_shared_tunnel(connection, listener)
+            if not was_handled:
                 await self._forward_in_own_slot(connection, listener)
         finally:
             reset_socket(connection)  # it is closed by now if all went well

@@ -249,12 +249,12 @@ def terminate(
     path = path_of("customers", name)
     customer = client.post(f"{path}/terminate", drop_unset_fields({"why": why, "keep_backups_days": keep_backups_days}))
 
-    def is_done() -> bool:
+    def reload_and_check() -> bool:
         nonlocal customer
         customer = client.get(path)
         return not customer["terminating"]
 
-    has_ended = wait is None or poll_until(is_done, bool, until_s=deadline(wait))
+    has_ended = wait is None or poll_until(reload_and_check, bool, until_s=deadline(wait))
     _show(customer, json=json)
     if not has_ended:
         output.fail(f"the termination of {name} is not finished yet; it goes on, as `customers show {name}` tells")
@@ -330,7 +330,7 @@ def _suspend_or_resume(
     """Send the request that `verb` names, wait for the customer's instances if asked to, and show the customer."""
     customer = client.post(path_of("customers", name, verb), drop_unset_fields({"why": why}))
 
-    def is_done() -> bool:
+    def reload_and_check() -> bool:
         nonlocal customer
         customer = client.get(path_of("customers", name))
         starting = client.get("/v1/instances", owner=name, state="starting", limit=1)["items"]
@@ -338,7 +338,7 @@ def _suspend_or_resume(
         return bool(customer["settled"]) and not customer["not_off"] and not starting
 
     sleep = sleep_until_operation_ends(client, customer.get("operation_id"))
-    has_settled = wait_ms is None or poll_until(is_done, bool, until_s=deadline(wait_ms), sleep=sleep)
+    has_settled = wait_ms is None or poll_until(reload_and_check, bool, until_s=deadline(wait_ms), sleep=sleep)
     _show(customer, json=json)
     if not has_settled:
         output.fail(
