@@ -52,7 +52,7 @@ _READING_TIME_S: Final = 60.0
 
 def run_ramdisk(pretend_root: Path | None) -> None:
     """Serve until the machine leaves its ramdisk or a signal ends the process. Refuse to run on an ordinary host."""
-    machine = _real_machine() if pretend_root is None else _pretend_machine(pretend_root.resolve())
+    machine = _real_machine() if pretend_root is None else _simulated_machine(pretend_root.resolve())
     config_path = write_settings(machine.boot, root=machine.root.folder)
     config = configuration.load(config_path)
     logs.set_up(config.log)
@@ -89,7 +89,7 @@ def _real_machine() -> Machine:
     return Machine(root=root, boot=_boot_file(root.folder), pretend=False)
 
 
-def _pretend_machine(folder: Path) -> Machine:
+def _simulated_machine(folder: Path) -> Machine:
     def no_nvml() -> NoReturn:
         raise ImportError("a simulated machine has no GPUs")
 
@@ -124,7 +124,8 @@ def _correct_clock(boot: BootFile, *, now_ms: int) -> None:
     assertion = decode_message(messages.site.DiscoveryAssertion, signed.body, limit=MAX_JOIN_BYTES)
     # The assertion was made shortly before the kernel started.
     earliest_s = assertion.issued_at_ms / 1000 + time.clock_gettime(time.CLOCK_BOOTTIME)
-    if earliest_s - 60 <= now_ms / 1000 <= earliest_s + (assertion.not_after_ms - assertion.issued_at_ms) / 1000:
+    validity_s = (assertion.not_after_ms - assertion.issued_at_ms) / 1000
+    if earliest_s - 60 <= now_ms / 1000 <= earliest_s + validity_s:
         return
     log.warning("the clock is wrong: taking the site agent's time", wrong_by_s=round(now_ms / 1000 - earliest_s))
     time.clock_settime(time.CLOCK_REALTIME, earliest_s)

@@ -104,7 +104,7 @@ class Releases:
             return PendingUpgrade(command_id=trial.command_id)
         # A trial is recorded, but this process is not the release on trial: the launcher has rolled back.
         if not trial.failure:
-            trial = replace(trial, failure=self._failure(switch, trial))
+            trial = replace(trial, failure=self._explain_rollback(switch, trial))
             switch = replace(switch, trial=trial)
             log.warning("an upgrade failed and was rolled back", why=trial.failure)
             with contextlib.suppress(OSError):  # a full disk; the trial is over all the same
@@ -193,7 +193,8 @@ class Releases:
 
     async def complete_trial(self, *, holds: Callable[[], bool], why_not: Callable[[], str], for_s: float) -> None:
         """Keep the release once `holds` (a live session) stays true for `for_s`. While false, record `why_not`."""
-        since_ms, last_reason = None, ""
+        since_ms = None
+        last_reason = ""
         while True:
             await asyncio.sleep(_POLL_S)
             if holds():
@@ -218,7 +219,7 @@ class Releases:
         except OSError as error:
             log.warning("the end of an upgrade's trial cannot be stored yet", why=error.strerror)
             return False
-        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.setitimer(signal.ITIMER_REAL, 0)  # cancel the launcher's timer, which would kill this process
         self._release = switch.release
         self._remove_unused(switch)
         log.info("the upgrade is complete", release=switch.release)
@@ -242,7 +243,7 @@ class Releases:
             return self.started.release
         return copy.name
 
-    def _failure(self, switch: Switch, trial: Trial) -> str:
+    def _explain_rollback(self, switch: Switch, trial: Trial) -> str:
         if switch.installed != self.started.build:
             return f"another bcd was installed by hand before {trial.version} had passed its trial"
         if trial.left_ms(self._clock.now_ms()) <= 0:
@@ -278,7 +279,7 @@ def read_manifest(release_dir: Path) -> Manifest:
             platform=str(content["platform"]),
             journal_format=int(content["journal_format"]),
         )
-        release_order(manifest.version)
+        release_order(manifest.version)  # raises `ValueError` for an invalid version
     except (OSError, ValueError, TypeError, KeyError) as error:
         raise ReleaseRefused("bad-release", f"its {MANIFEST_FILE} cannot be used: {error}") from None
     return manifest

@@ -40,7 +40,8 @@ def script_file(content: bytes, *, user: HostUser, state_dir: Path) -> Iterator[
         OSError: the file cannot be written in any of the folders.
     """
     # Prefer places without `noexec`. Under `noexec` an interpreter can read the script, but `exec sudo "$0"` fails.
-    places = [*sorted(_ROOT_PLACES, key=_is_noexec), *((state_dir,) if user.uid == 0 else _SHARED_PLACES)]
+    last_resorts = (state_dir,) if user.uid == 0 else _SHARED_PLACES
+    places = [*sorted(_ROOT_PLACES, key=_is_noexec), *last_resorts]
     for place in places:
         with contextlib.ExitStack() as stack:
             try:

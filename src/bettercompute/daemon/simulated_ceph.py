@@ -161,6 +161,7 @@ class CephState:
                 self._apply_writes(name, client)
 
     def _watches(self, client: Client) -> bool:
+        """Return whether Ceph lists a client as a watcher. Its silence and its last renewal each time out, if set."""
         is_heard = all(self.now_ms - ms < WATCH_MS for ms in (client.silent_since_ms, client.renewed_ms) if ms)
         return is_heard and client.address not in self.blocklist
 

@@ -62,11 +62,12 @@ async def find_drives_to_reset(
     `target` gives the serial of a drive to erase whole, and its capacity as recorded earlier. `named` are the disks
     that the wipe command lists; they must include all visible namespaces of that drive.
     """
-    visible = disk_choice.namespaces(await _present(machine), target.serial)
+    visible = disk_choice.namespaces(await _list_disks(machine), target.serial)
     if not visible or len(visible) != len(disk_choice.namespaces(named, target.serial)):
         raise HandlerFailed(
             "wrong-disk", f"the namespaces of {printable(target.serial)} are not the named ones: inspect it again"
         )
+    # `namespaces` selects NVMe devices by their serial, so it works for controllers too.
     controllers = disk_choice.namespaces(disk_inventory.nvme_controllers(Findings(machine.root)), target.serial)
     try:
         drives = await _manageable_drives(context, machine, controllers)
@@ -75,9 +76,8 @@ async def find_drives_to_reset(
         raise _not_supported(target, f"it does not answer ({failure.message}): check it, or take it out") from None
     # A simulated drive without a controller consists of its files.
     simulated_namespaces = visible if machine.pretend and not controllers else ()
-    capacity_bytes = sum(drive.capacity_bytes for drive in drives) + sum(
-        disk.size_bytes for disk in simulated_namespaces
-    )
+    capacity_bytes = sum(drive.capacity_bytes for drive in drives)
+    capacity_bytes += sum(disk.size_bytes for disk in simulated_namespaces)
     write_off = f"wipe with --write-off {printable(target.serial)}"
     if target.size_bytes and not capacity_bytes:
         raise _not_supported(
@@ -97,19 +97,19 @@ async def find_drives_to_reset(
 async def reset_namespaces(context: HandlerContext, machine: Machine, drive: Drive) -> FoundDisk:
     """Replace all namespaces of a drive by one, and return that. Raises `HandlerFailed`."""
 
-    async def shown() -> list[messages.Disk]:
-        return [disk for disk in await _present(machine) if drive.has(disk) and disk.size_bytes]
+    async def visible_namespaces() -> list[messages.Disk]:
+        return [disk for disk in await _list_disks(machine) if drive.has(disk) and disk.size_bytes]
 
     async def is_empty() -> bool:
-        return not await shown()
+        return not await visible_namespaces()
 
     async def is_unallocated() -> bool:
         return nvme_number(r"^unvmcap\s*:", await _nvme(context, drive, "id-ctrl")) >= drive.capacity_bytes
 
     async def is_usable() -> bool:
-        return any(machine.is_disk(machine.found(disk).path) for disk in await shown())
+        return any(machine.is_disk(machine.found(disk).path) for disk in await visible_namespaces())
 
-    sector_bytes = next((disk.logical_block_bytes for disk in await shown()), 0) or 512
+    sector_bytes = next((disk.logical_block_bytes for disk in await visible_namespaces()), 0) or 512
     await _delete_all(context, drive)
     # Linux learns of a change by itself only if the drive announces it. Wait for the old device to go,
     # because the new namespace may get the same device name.
@@ -122,7 +122,7 @@ async def reset_namespaces(context: HandlerContext, machine: Machine, drive: Dri
     await _nvme(context, drive, "ns-rescan")
     if not await _eventually(is_usable):
         raise _failed("Linux does not show the new namespace", error_text)
-    return machine.found((await shown())[0])
+    return machine.found((await visible_namespaces())[0])
 
 
 async def _manageable_drives(
@@ -217,7 +217,7 @@ async def _eventually(is_done: Callable[[], Awaitable[bool]]) -> bool:
     return False
 
 
-async def _present(machine: Machine) -> Sequence[messages.Disk]:
+async def _list_disks(machine: Machine) -> Sequence[messages.Disk]:
     return (await run_blocking(lambda: disk_inventory.collect(machine.root))).disks
 
 

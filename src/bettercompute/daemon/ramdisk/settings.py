@@ -39,8 +39,8 @@ def websocket_table(boot: BootFile, *, root: Path) -> str:
     """Return the site agent's `[websocket]` as TOML, or an empty text if it has none."""
     if not boot.websocket_url:
         return ""
-    authority = f"proxy_ca_file = {_quoted(root / PROXY_CA_FILE)}\n" if boot.proxy_ca_pem else ""
-    return f"\n[websocket]\nurl = {_quoted(boot.websocket_url)}\n{authority}"
+    ca_line = f"proxy_ca_file = {_quoted(root / PROXY_CA_FILE)}\n" if boot.proxy_ca_pem else ""
+    return f"\n[websocket]\nurl = {_quoted(boot.websocket_url)}\n{ca_line}"
 
 
 def _quoted(value: object) -> str:

@@ -67,6 +67,7 @@ async def wipe(context: HandlerContext, machine: Machine, payload: messages.Disk
     disks += await _lookalikes(working_paths, context.world.ids)
 
     failures: list[str] = []
+    # Give each altered drive one full namespace, which replaces its old ones among `disks`.
     for altered_drive in altered:
         await context.progress(f"restoring the namespace of {altered_drive}")
         disks = [disk for disk in disks if not altered_drive.has(disk.facts)]
@@ -106,7 +107,8 @@ async def wipe(context: HandlerContext, machine: Machine, payload: messages.Disk
     if failures:
         again = "inspect the machine and wipe again" if altered else "wipe again"
         raise HandlerFailed("erase-failed", f"{'; '.join(sorted(failures))}; {again}, or destroy the disk")
-    return _result(machine, payload, disks, wiped, level=min(levels, default=payload.level))
+    weakest_level = min(levels, default=payload.level)
+    return _result(machine, payload, disks, wiped, level=weakest_level)
 
 
 def _by_drive(disks: Sequence[FoundDisk], methods: Mapping[Path, Method]) -> dict[str, list[FoundDisk]]:
@@ -176,19 +178,19 @@ async def _lookalikes(paths: Sequence[_FurtherPath], ids: Ids) -> list[FoundDisk
     found: list[_FurtherPath] = []
     for disk, other in paths:
         known = [disk, *(lookalike for original, lookalike in found if original == disk)]
-        if not any([await _in_thread(_is_same, known_disk, other, ids) for known_disk in known]):
+        if not any([await _in_thread(_is_same_disk, known_disk, other, ids) for known_disk in known]):
             found.append((disk, other))
     return [other for _, other in found]
 
 
-def _is_same(disk: FoundDisk, other: FoundDisk, ids: Ids) -> bool:
+def _is_same_disk(disk: FoundDisk, other: FoundDisk, ids: Ids) -> bool:
     """Return whether two paths lead to one disk: write a mark through one, and read it through the other."""
     mark = {0: ids.random_bytes(_MARK_BYTES)}
     try:
         with _opened(disk, os.O_WRONLY) as descriptor:
             _write(descriptor, mark[0], 0)
             os.fsync(descriptor)
-        return _read(other, mark) == mark
+        return _read_at_marks(other, mark) == mark
     except HandlerFailed, OSError:
         return False
 
@@ -200,7 +202,7 @@ async def _erase(
         await method.unlock()
     marks = [_draw_marks(disk.facts.size_bytes, context.world.ids) if verify_with_marks else {} for disk in disks]
     for disk, disk_marks in zip(disks, marks, strict=True):
-        await _in_thread(_prepare, disk, disk_marks)
+        await _in_thread(_zero_ends_and_mark, disk, disk_marks)
     await method.run()
     for disk, disk_marks in zip(disks, marks, strict=True):
         if left := await _in_thread(_count_remaining_marks, disk, disk_marks, method.leaves_zeroes):
@@ -214,14 +216,15 @@ async def _erase(
 def _draw_marks(size_bytes: int, ids: Ids) -> dict[int, bytes]:
     """Return random blocks by their offsets: one in each 64th of the disk, so that no large part goes unchecked."""
     blocks = size_bytes // _MARK_BYTES
-    share = max(blocks // _MARKS, 1)
-    return {
-        (first + int.from_bytes(ids.random_bytes(8)) % share) * _MARK_BYTES: ids.random_bytes(_MARK_BYTES)
-        for first in range(0, blocks, share)[:_MARKS]
-    }
+    blocks_per_mark = max(blocks // _MARKS, 1)
+    marks = {}
+    for first in range(0, blocks, blocks_per_mark)[:_MARKS]:
+        block = first + int.from_bytes(ids.random_bytes(8)) % blocks_per_mark
+        marks[block * _MARK_BYTES] = ids.random_bytes(_MARK_BYTES)
+    return marks
 
 
-def _prepare(disk: FoundDisk, marks: Mapping[int, bytes]) -> None:
+def _zero_ends_and_mark(disk: FoundDisk, marks: Mapping[int, bytes]) -> None:
     """Zero both ends of the disk and of each partition, and write the marks.
 
     The zeroes ensure that an interrupted wipe leaves nothing that boots.
@@ -240,18 +243,18 @@ def _prepare(disk: FoundDisk, marks: Mapping[int, bytes]) -> None:
             _write(descriptor, mark, offset)
         os.fsync(descriptor)
     # On a disk that drops writes, missing marks would prove nothing.
-    if _read(disk, marks) != marks:
+    if _read_at_marks(disk, marks) != marks:
         raise HandlerFailed("erase-failed", "it does not keep what is written to it")
 
 
 def _count_remaining_marks(disk: FoundDisk, marks: Mapping[int, bytes], expect_zeroes: bool) -> int:
-    found = _read(disk, marks)
+    found = _read_at_marks(disk, marks)
     if expect_zeroes:  # any byte other than zero counts as a remaining mark
         return sum(any(block) for block in found.values())
     return sum(found[offset] == mark for offset, mark in marks.items())
 
 
-def _read(disk: FoundDisk, marks: Mapping[int, bytes]) -> dict[int, bytes]:
+def _read_at_marks(disk: FoundDisk, marks: Mapping[int, bytes]) -> dict[int, bytes]:
     with _opened(disk, os.O_RDONLY) as descriptor:
         # The disk must answer, not the kernel's cache.
         os.fsync(descriptor)

@@ -112,8 +112,8 @@ def filter_program_output(program: str, printed: bytes) -> bytes:
             return json.dumps(report).encode()
     if program == "hdparm" and len(_ATA_WORD.findall(printed)) == _ATA_WORDS:
         # Zero the identifiers. In this hex dump a serial number spans several lines, so it cannot be anonymized later.
-        numbers = iter(range(_ATA_WORDS))
-        return _ATA_WORD.sub(lambda word: b"0000" if next(numbers) in _ATA_IDENTIFIERS else word[0], printed)
+        positions = iter(range(_ATA_WORDS))
+        return _ATA_WORD.sub(lambda word: b"0000" if next(positions) in _ATA_IDENTIFIERS else word[0], printed)
     return printed
 
 
@@ -139,9 +139,8 @@ def _names_on_bus(root: HostRoot) -> Iterator[str]:
     def number(address: str, name: str) -> int:
         return sysfs.number(f"{PCI}/{address}/{name}", radix=16) or 0
 
-    vendors, devices = pci.names(
-        sysfs, {(number(function, "vendor"), number(function, "device")) for function in sysfs.entries(PCI)}
-    )
+    ids_on_bus = {(number(function, "vendor"), number(function, "device")) for function in sysfs.entries(PCI)}
+    vendors, devices = pci.names(sysfs, ids_on_bus)
     for vendor, name in vendors.items():
         yield f"{vendor:04x}  {name}\n"
         yield from (

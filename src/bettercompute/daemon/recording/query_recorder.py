@@ -31,6 +31,7 @@ class QueryRecorder:
         self.lacking: set[str] = set()
         """The questions that did not fit into the tape, or that a replay did not find in it."""
         self.secrets = Anonymizer(b"")
+        """Knows the command's secrets, and removes them from the questions."""
         self._answers = dict(answers or {})
         self._asked = Counter[str]()
         self._free_bytes = _BYTES_MAX
@@ -40,12 +41,14 @@ class QueryRecorder:
         """Record an answer. A replay repeats a question's last answer, so an unchanged answer is not stored again."""
         question = self.secrets.without_secrets(question)
         with self._lock:
-            answers, times_asked = self._answers.get(question, []), self._asked[question]
+            answers = self._answers.get(question, [])
+            times_asked = self._asked[question]
             self._asked[question] += 1
             if answers[-1:] == [answer]:
                 return
             # First fill in the skipped repeats of the last answer, so that a replay changes at the same query.
-            added = [*answers[-1:] * (times_asked - len(answers)), answer]
+            skipped_repeats = answers[-1:] * (times_asked - len(answers))
+            added = [*skipped_repeats, answer]
             if (size_bytes := len(question) + len(json.dumps(added))) > self._free_bytes:
                 self.lacking.add(question)
             else:
@@ -76,7 +79,8 @@ def encode_bytes(data: bytes) -> Any:
     """Return data in its most readable form: text, `{"json": …}`, or `{"bytes": …}` with a character for each byte."""
     with contextlib.suppress(ValueError, RecursionError):
         if data.lstrip().startswith(b"{"):
-            json.dumps(value := json.loads(data), allow_nan=False)
+            value = json.loads(data)
+            json.dumps(value, allow_nan=False)  # raises for NaN and infinity, which are not valid JSON
             return {"json": value}
     try:
         return data.decode()

@@ -23,7 +23,7 @@ from bettercompute.protocol import messages
 WHOLE_HOST = Path("sys/kernel/mm/hugepages")
 NUMA_NODES = Path("sys/devices/system/node")
 _DENIED = frozenset({errno.EACCES, errno.EPERM, errno.EROFS})
-_UNIT = "host.huge_pages"
+_HUGE_PAGES_UNIT = "host.huge_pages"
 _TOTAL_KIB = re.compile(r"MemTotal:\s+(\d+) kB")
 
 log = structlog.get_logger("bcd.host")
@@ -44,11 +44,10 @@ class HostSection:
         """
         require_valid(spec, "host")
         problems = list(self._unit_problems())
-        # A problem under the name `_UNIT` means that the huge pages of this spec were refused.
-        refused = any(problem.unit == _UNIT for problem in problems)
-        page_failures = [] if refused else self._reserve_all(spec.host.huge_pages)
+        are_pages_refused = any(problem.unit == _HUGE_PAGES_UNIT for problem in problems)
+        page_failures = [] if are_pages_refused else self._reserve_all(spec.host.huge_pages)
         if page_failures:
-            problems.insert(0, SectionFailed(page_failures[0].reason, _joined(page_failures), unit=_UNIT))
+            problems.insert(0, SectionFailed(page_failures[0].reason, _joined(page_failures), unit=_HUGE_PAGES_UNIT))
         if failures := [problem for problem in problems if not isinstance(problem, SectionPending)]:
             raise SectionFailed(failures[0].reason, _joined(failures), causes=problems)
         if problems:
@@ -57,7 +56,7 @@ class HostSection:
 
     def _reserve_all(self, reservations: Sequence[messages.HugePageReservation]) -> list[SectionFailed]:
         def adds_pages(reservation: messages.HugePageReservation) -> bool:
-            return reservation.count > _pages_in(self._file(reservation))
+            return reservation.count > _pages_in(self._count_file(reservation))
 
         failures = []
         # Pages are freed first (False sorts first), so that memory can move from one size to another.
@@ -89,19 +88,19 @@ class HostSection:
                 )
 
     def _reserve(self, reservation: messages.HugePageReservation) -> None:
-        file = self._file(reservation)
-        subject = f"huge pages of {_size(reservation.size_bytes)}"
+        file = self._count_file(reservation)
+        subject = f"huge pages of {_format_size(reservation.size_bytes)}"
         if reservation.HasField("numa_node"):
             subject += f" on NUMA node {reservation.numa_node}"
         try:
-            added = reservation.count - _read(file)
+            added = reservation.count - _read_count(file)
             if not added:
                 return
             self._check_free_memory(reservation, added=added, subject=subject)
             file.write_text(f"{reservation.count}\n", encoding="ascii")
-            reserved = _read(file)
+            reserved = _read_count(file)
         except OSError as error:
-            raise self._explain_error(error, reservation, where=subject) from None
+            raise self._explain_error(error, reservation, subject=subject) from None
         except ValueError:
             raise SectionFailed("read-failed", f"{subject}: {file} does not contain a number") from None
         if reserved != reservation.count:
@@ -114,33 +113,37 @@ class HostSection:
             )
         log.info("huge pages reserved", size_bytes=reservation.size_bytes, pages=reserved)
 
-    def _file(self, reservation: messages.HugePageReservation) -> Path:
+    def _count_file(self, reservation: messages.HugePageReservation) -> Path:
         folder = f"hugepages-{reservation.size_bytes // 1024}kB"
         if reservation.HasField("numa_node"):
             return self._root / NUMA_NODES / f"node{reservation.numa_node}" / "hugepages" / folder / "nr_hugepages"
         return self._root / WHOLE_HOST / folder / "nr_hugepages"
 
-    def _explain_error(self, error: OSError, reservation: messages.HugePageReservation, *, where: str) -> SectionFailed:
+    def _explain_error(
+        self, error: OSError, reservation: messages.HugePageReservation, *, subject: str
+    ) -> SectionFailed:
         if error.errno in _DENIED:
             fix = "run bcd as root, or on a host that lets it write there"
-            return SectionFailed("not-permitted", f"{where}: bcd may not write {error.filename}; {fix}")
+            return SectionFailed("not-permitted", f"{subject}: bcd may not write {error.filename}; {fix}")
         if error.errno == errno.ENOENT:
             if (
                 reservation.HasField("numa_node")
                 and not (self._root / NUMA_NODES / f"node{reservation.numa_node}").is_dir()
             ):
-                return SectionFailed("no-numa-node", f"{where}: this host has no such NUMA node")
-            return SectionFailed("no-such-size", f"{where}: this host has {self._sizes() or 'none at all'}")
-        return SectionFailed("write-failed", f"{where}: {error.filename}: {error.strerror}")
+                return SectionFailed("no-numa-node", f"{subject}: this host has no such NUMA node")
+            return SectionFailed("no-such-size", f"{subject}: this host has {self._supported_sizes() or 'none at all'}")
+        return SectionFailed("write-failed", f"{subject}: {error.filename}: {error.strerror}")
 
-    def _sizes(self) -> str:
+    def _supported_sizes(self) -> str:
         """Return the sizes that the kernel has, in words."""
         try:
             names = [folder.name for folder in (self._root / WHOLE_HOST).iterdir()]
         except OSError:
             return ""
         numbers = [name.removeprefix("hugepages-").removesuffix("kB") for name in names]
-        return ", ".join(_size(kib * 1024) for kib in sorted(int(number) for number in numbers if number.isdecimal()))
+        return ", ".join(
+            _format_size(kib * 1024) for kib in sorted(int(number) for number in numbers if number.isdecimal())
+        )
 
 
 def _joined(problems: Iterable[SectionFailed]) -> str:
@@ -167,17 +170,17 @@ def _reserved_bytes(folder: Path) -> int:
 
 def _pages_in(file: Path) -> int:
     try:
-        return _read(file)
+        return _read_count(file)
     except OSError, ValueError:
         return 0
 
 
-def _read(file: Path) -> int:
+def _read_count(file: Path) -> int:
     with file.open(encoding="ascii") as opened:
         return int(opened.read(32))
 
 
-def _size(size_bytes: int) -> str:
+def _format_size(size_bytes: int) -> str:
     for shift, unit in ((30, "GiB"), (20, "MiB")):
         if size_bytes >= 1 << shift:
             return f"{size_bytes >> shift} {unit}"

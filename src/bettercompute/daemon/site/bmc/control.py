@@ -121,7 +121,7 @@ class BmcControl:
     ) -> None:
         """Read the power state."""
         async with self._visit(context, payload.bmc, result.contact) as visit:
-            await visit.is_on()
+            await visit.is_on()  # the reading goes into `result.contact`
 
     async def power(
         self, context: HandlerContext, payload: messages.site.BmcPowerPayload, result: messages.site.BmcPowerResult
@@ -151,7 +151,7 @@ class BmcControl:
         """Clear the boot override, if the machine has not used it up."""
         async with self._visit(context, payload.bmc, result.contact) as visit:
             await visit.clear_boot_override()
-            await visit.is_on()
+            await visit.is_on()  # the reading goes into `result.contact`
 
     async def rotate(
         self, context: HandlerContext, payload: messages.site.BmcRotatePayload, result: messages.site.BmcRotateResult
@@ -170,7 +170,7 @@ class BmcControl:
     ) -> None:
         """Show the serial console. Other commands reach the BMC meanwhile, so that a boot can be watched."""
         async with self._visit(context, payload.bmc, result.contact) as visit:
-            ipmi = await visit.by_ipmi()
+            ipmi = await visit.ipmi_client()
         await ipmi.console(self._viewers)
 
     @contextlib.asynccontextmanager
@@ -238,7 +238,8 @@ class BmcControl:
             if payload.network_boot:
                 await visit.set_network_boot(bios=payload.bios, uefi=payload.uefi)
         except HandlerFailed as failure:
-            if visit.owes_power and failure.reason != AUTH:
+            # Do not leave off a machine that was running. After a refused login, another try could lock the account.
+            if visit.must_restore_power and failure.reason != AUTH:
                 with contextlib.suppress(HandlerFailed):
                     await self._switch_on(visit)
             raise
@@ -275,7 +276,7 @@ class _Visit:
         self.needs_new_password = False
         self.power: Power | None = None
         """The last reading. None: there is none, or the BMC was asked to switch since."""
-        self.owes_power = False
+        self.must_restore_power = False
         """Whether this command cuts the power of a machine that it must switch on again."""
         self.bmc: Bmc = (
             IpmiBmc(context, address, user=target.user)
@@ -292,7 +293,7 @@ class _Visit:
         """Log in, and compare the BMC with the machine."""
         try:
             await self._log_in_with_fallback(references)
-            await self.compare()
+            await self.check_identity()
         except HandlerFailed:
             # A BMC with its factory password may allow nothing but a password change. A rotation from that password
             # goes on, and compares the identity afterwards.
@@ -327,7 +328,8 @@ class _Visit:
                 # Prefer to report a refused login over a deleted secret.
                 refusal = failure if refusal is None or failure.reason == AUTH else refusal
             else:
-                self.contact.password_reference, self.needs_new_password = reference, False
+                self.contact.password_reference = reference
+                self.needs_new_password = False
                 self._has_logged_in = True
                 return
         raise refusal or HandlerFailed(AUTH, "the BMC has no stored password: give it with `machines add`")
@@ -340,16 +342,15 @@ class _Visit:
                     return await self.bmc.log_out()
         return None
 
-    async def compare(self) -> None:
-        """Raise `wrong-machine` for another machine's BMC."""
+    async def check_identity(self) -> None:
+        """Raise `wrong-machine` for another machine's BMC. MAC addresses are read only if nothing else matches."""
         identity = await self._with_retries(self.bmc.identity)
         with contextlib.suppress(WrongMachine):
             self.contact.recognized_by = self._recognize(identity)
         if self.contact.recognized_by:
             return
-        identity = replace(
-            identity, mac_addresses=identity.mac_addresses + await self._with_retries(self.bmc.mac_addresses)
-        )
+        further_mac_addresses = await self._with_retries(self.bmc.mac_addresses)
+        identity = replace(identity, mac_addresses=identity.mac_addresses + further_mac_addresses)
         try:
             self.contact.recognized_by = self._recognize(identity)
         except WrongMachine as difference:
@@ -379,7 +380,7 @@ class _Visit:
     async def switch_off(self, how: Switch, *, for_cycle: bool = False) -> None:
         """Switch off a machine that was recognized."""
         self._require_recognized("switch off")
-        self.owes_power = for_cycle
+        self.must_restore_power = for_cycle
         if how is Switch.OFF and self.power in _CONFLICTING_STATES[how]:
             # A boot or a shutdown that hangs is a reason to cut the power, so that is tried before any waiting.
             try:
@@ -467,7 +468,7 @@ class _Visit:
 
     def _is_left_off(self) -> bool:
         """Return whether a power cycle has, or may have, switched the machine off and not yet on again."""
-        return self.owes_power and self.power in {None, Power.OFF, Power.POWERING_OFF}
+        return self.must_restore_power and self.power in {None, Power.OFF, Power.POWERING_OFF}
 
     def _should_retry_refusal(self, refusal: HandlerFailed) -> bool:
         """Return whether to repeat a refused request, because this command has cut the power and must restore it.
@@ -475,7 +476,7 @@ class _Visit:
         A BMC may briefly lose its sessions and resources after a power-off. A login is repeated only once in a
         command, because the third wrong one may lock the account.
         """
-        if not (self.owes_power and self._has_cut_power) or isinstance(refusal, BodyRefused | BmcUnsupported):
+        if not (self.must_restore_power and self._has_cut_power) or isinstance(refusal, BodyRefused | BmcUnsupported):
             return False
         if refusal.reason == AUTH and not self._has_repeated_login:
             self._has_repeated_login = True
@@ -542,7 +543,7 @@ class _Visit:
         await self._replace_password(old, new)
         await self.log_in([new])
         try:
-            await self.compare()
+            await self.check_identity()
         except HandlerFailed as failure:
             if failure.reason != _WRONG_MACHINE:
                 raise
@@ -569,7 +570,7 @@ class _Visit:
         except HandlerFailed as failure:
             if failure.reason == UNREACHABLE:
                 raise
-            refusal, wait_s = failure, 0
+            refusal, wait_s = failure, 0  # after a clear refusal, there is no late change to wait for
         await asyncio.sleep(self._pace.pause_s)  # some BMCs answer before the password takes effect
         if not await self._refuses(new):
             return
@@ -586,7 +587,7 @@ class _Visit:
             "more wrong logins may lock the account, then run `machines power NAME status`",
         )
 
-    async def by_ipmi(self) -> IpmiBmc:
+    async def ipmi_client(self) -> IpmiBmc:
         """Return an IPMI client for the same BMC, which the serial console needs."""
         self._require_recognized("show its console")
         if isinstance(self.bmc, IpmiBmc):
@@ -642,7 +643,8 @@ class _Visit:
         A BMC that answers with a fault is retried until `busy_until`, and each silence renews that deadline. During a
         change of power, a silent BMC is retried until `silent_until`, which the first silence sets.
         """
-        clock, bad_answers = asyncio.get_running_loop().time, 0
+        clock = asyncio.get_running_loop().time
+        bad_answers = 0
         busy_s = max(self._pace.busy_s, at_least_s)
         busy_until = clock() + busy_s
         silent_until: float | None = None

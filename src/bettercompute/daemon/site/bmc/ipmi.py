@@ -129,7 +129,7 @@ class IpmiBmc:
         if outcome.exit_code and b"in open session response" in outcome.stderr:
             self._cipher_suite = _OLDER_CIPHER_SUITE
             outcome = await self._run(*_raw(_GET_DEVICE_ID))
-        self._printed(outcome)
+        self._output_or_raise(outcome)
 
     def fall_back_to_sessions(self) -> bool:
         """Return False: IPMI has one kind of login."""
@@ -166,7 +166,8 @@ class IpmiBmc:
 
     async def is_on(self) -> bool:
         """Read whether the machine has power."""
-        return bool((await self._request(_GET_CHASSIS_STATUS, answer_bytes=3))[0] & 1)
+        status = await self._request(_GET_CHASSIS_STATUS, answer_bytes=3)
+        return bool(status[0] & 1)
 
     async def switch(self, to: Switch) -> None:
         """Ask for a change of power."""
@@ -182,7 +183,8 @@ class IpmiBmc:
 
     async def boots_from_network(self) -> bool:
         """Read the override's device. Not every BMC reports the bit that says whether it is valid."""
-        return (await self._request(_GET_BOOT_OPTION, _FLAGS, 0, 0, answer_bytes=4))[3] & _DEVICE == _NETWORK
+        answer = await self._request(_GET_BOOT_OPTION, _FLAGS, 0, 0, answer_bytes=4)
+        return answer[3] & _DEVICE == _NETWORK  # two bytes of header precede the data bytes
 
     async def clear_boot_override(self) -> None:
         """Ask that the next boot follows the boot order."""
@@ -192,15 +194,16 @@ class IpmiBmc:
         """Change the account's password."""
         if len(password) > _NEW_PASSWORD_BYTES or not _PASSWORD.fullmatch(password):
             raise HandlerFailed(REFUSED, f"IPMI sets a password of 1 to {_NEW_PASSWORD_BYTES} bytes on one line")
-        accounts = self._printed(await self._run("-c", "user", "list", admin=True))
+        accounts = self._output_or_raise(await self._run("-c", "user", "list", admin=True))
         account = re.search(rf"^([0-9]{{1,2}}),{re.escape(self._user)},", accounts, re.MULTILINE)
         if account is None:
             raise HandlerFailed(REFUSED, f"{self._address.url} does not list {shown(self._user)} among its accounts")
         request = (
             _SET_USER_PASSWORD + bytes([int(account[1]), _SET_PASSWORD]) + password.ljust(_NEW_PASSWORD_BYTES, b"\0")
         )
+        # `exec` reads the request from a pipe, which keeps the new password out of the argument list.
         with _pipe_with(" ".join(_raw(request)).encode() + b"\n") as script:
-            self._printed(await self._run("exec", f"/dev/fd/{script}", admin=True, inherited=(script,)))
+            self._output_or_raise(await self._run("exec", f"/dev/fd/{script}", admin=True, inherited=(script,)))
 
     async def console(self, viewers: dict[BmcAddress, IpmiBmc]) -> None:
         """Send the serial console as live output, until the command is cancelled or has nearly timed out.
@@ -208,11 +211,12 @@ class IpmiBmc:
         A BMC has one console, and the newest viewer gets it. `viewers` has the current viewer of each BMC. The older
         viewer must leave first, because its ipmitool closes the console on exit, even if another viewer has it by then.
         """
-        older, viewers[self._address] = viewers.get(self._address), self
+        older = viewers.get(self._address)
+        viewers[self._address] = self
         try:
             if older is not None:
                 await older.leave_console()
-            await self._watch()
+            await self._run_console()
         finally:
             self._left.set()
             if viewers.get(self._address) is self:
@@ -223,7 +227,7 @@ class IpmiBmc:
         self._displaced.set()
         await self._left.wait()
 
-    async def _watch(self) -> None:
+    async def _run_console(self) -> None:
         # The BMC keeps its console reserved for a viewer that has vanished, so release it. The command fails
         # harmlessly if the console is free.
         await self._run("sol", "deactivate", admin=True)
@@ -272,7 +276,7 @@ class IpmiBmc:
 
     async def _request(self, command: bytes, *data: int, answer_bytes: int = 0) -> bytes:
         """Return the answer's data, which has at least `answer_bytes`."""
-        printed = self._printed(await self._run(*_raw(command + bytes(data))))
+        printed = self._output_or_raise(await self._run(*_raw(command + bytes(data))))
         with contextlib.suppress(ValueError):
             if len(answer := bytes.fromhex(printed)) >= answer_bytes:
                 return answer
@@ -315,7 +319,7 @@ class IpmiBmc:
                 heeds_cancel=heeds_cancel,
             )
 
-    def _printed(self, outcome: ProgramOutcome) -> str:
+    def _output_or_raise(self, outcome: ProgramOutcome) -> str:
         """Return ipmitool's standard output, or raise its failure."""
         if outcome.exit_code:
             failure = self._failure(outcome)

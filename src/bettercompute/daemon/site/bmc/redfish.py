@@ -68,9 +68,9 @@ class RedfishBmc:
         self._target = target
         self._http = RedfishHttp(address, pin=target.certificate_sha256)
         self._root = self._system = self._account_service = Resource({})  # an empty `path`: not read yet
-        self._system_is_fresh = False
+        self._system_is_fresh = False  # the login has just read `_system`, and `power` has not used that reading
         self._expired_account = ""  # the path of our account, if the BMC has reported its password as expired
-        self._sessions_link = ""
+        self._sessions_link = ""  # empty: log in with Basic authentication
 
     @property
     def certificate_sha256(self) -> bytes:
@@ -167,9 +167,9 @@ class RedfishBmc:
         elif uefi:
             mode = "UEFI"
         else:
-            mode = _first_mode(holders)
+            mode = _guess_mode(holders)
         try:
-            await self._override(holders, ["Pxe"], "Once", mode=mode)
+            await self._write_override(holders, ["Pxe"], "Once", mode=mode)
         except BodyRefused:
             if all(holder.part("Boot").body and _TARGET not in holder.part("Boot").body for holder in holders):
                 raise BmcUnsupported(
@@ -183,7 +183,7 @@ class RedfishBmc:
         holders = await self._override_holders()
         if _mode(holders) not in {"", mode}:
             with contextlib.suppress(BodyRefused):
-                await self._override(holders, ["Pxe"], "Once", mode=mode)
+                await self._write_override(holders, ["Pxe"], "Once", mode=mode)
 
     async def boots_from_network(self) -> bool:
         """Read the override, whether it is pending or applied."""
@@ -196,9 +196,9 @@ class RedfishBmc:
         # disabling does not work there, select the disk instead.
         is_permanent = self._system.part("Boot").text(_ENABLED) == "Continuous"
         with _ignoring(REFUSED, BUSY) if is_permanent else contextlib.nullcontext():
-            await self._override(holders, ["None", "Pxe"], "Disabled", mode=_mode(holders))
+            await self._write_override(holders, ["None", "Pxe"], "Disabled", mode=_mode(holders))
         if is_permanent and await self.boots_from_network():
-            await self._override(await self._override_holders(), ["Hdd"], "Once", mode=_mode(holders))
+            await self._write_override(await self._override_holders(), ["Hdd"], "Once", mode=_mode(holders))
 
     async def set_password(self, password: bytes) -> None:
         """Change the password of the account with our user name."""
@@ -238,7 +238,7 @@ class RedfishBmc:
 
     async def _read_root(self) -> None:
         root = await self._http.get(_ROOT, logging_in=True)
-        _required(root, "Systems")
+        _required(root, "Systems")  # raises if the root has no such link
         self._root = root
 
     async def _read_system(self) -> None:
@@ -306,7 +306,8 @@ class RedfishBmc:
                 "add the machine with the serial and a MAC address that the BMC lists for its system",
             )
         chosen = candidates[best[0]]
-        is_certain = self._match(chosen) == "uuid" or self._match(BmcIdentity(mac_addresses=chosen.mac_addresses))
+        only_mac_addresses = BmcIdentity(mac_addresses=chosen.mac_addresses)
+        is_certain = self._match(chosen) == "uuid" or self._match(only_mac_addresses)
         if _has_twin(best[0], unread_paths) and not is_certain:
             raise read_errors[0]  # the unreadable system may have the same serial
         return systems[best[0]]
@@ -351,17 +352,19 @@ class RedfishBmc:
                     return [self._system, settings]
         return [self._system]
 
-    async def _override(self, holders: Sequence[Resource], targets: Sequence[str], enabled: str, *, mode: str) -> None:
+    async def _write_override(
+        self, holders: Sequence[Resource], targets: Sequence[str], enabled: str, *, mode: str
+    ) -> None:
         """Write the boot override, trying each combination of target and mode until the BMC accepts one.
 
         An unchanged mode is first left out, because some BMCs refuse it and others start a job for it. It is
         included in the next attempt, because still others demand it.
         """
         modes = [{}, {_MODE: mode}] if mode else [{}]
-        if _mode(holders) not in {"", mode}:
+        if _mode(holders) not in {"", mode}:  # the mode must change, so the first attempt includes it
             modes.reverse()
         refusals = []
-        for boot in ({_TARGET: target, _ENABLED: enabled, **more} for target in targets for more in modes):
+        for boot in ({_TARGET: target, _ENABLED: enabled, **mode_field} for target in targets for mode_field in modes):
             try:
                 return await self._http.patch(holders[-1], {"Boot": boot})
             except BodyRefused as refusal:
@@ -375,7 +378,7 @@ def _mode(holders: Sequence[Resource]) -> str:
     return next(filter(None, (holder.part("Boot").text(_MODE) for holder in reversed(holders))), "")
 
 
-def _first_mode(holders: Sequence[Resource]) -> str:
+def _guess_mode(holders: Sequence[Resource]) -> str:
     """Return the mode for a machine whose firmware is not known yet.
 
     Many BMCs of UEFI machines leave the factory with `Legacy`, so `Legacy` is kept only if there is a further sign of
