@@ -60,8 +60,9 @@ _RUNNING: Final = messages.INSTANCE_STATE_RUNNING
 _DELETED: Final = messages.INSTANCE_STATE_DELETED
 # A guest that is still booting misses the power button.
 _PRESS_AGAIN_MS: Final = 10_000
-_RETRY_DELAY_MS_MIN: Final = 1_000
-_RETRY_DELAY_MS_MAX: Final = 300_000
+# The bounds of the delay before a failed step is retried.
+_PAUSE_MS_MIN: Final = 1_000
+_PAUSE_MS_MAX: Final = 300_000
 # Retry far less often after these failures: a bad image stays bad and is downloaded in full each time, and each
 # attempt at a late snapshot freezes or pauses its guest.
 _BAD_IMAGE_FACTOR: Final = 60
@@ -659,7 +660,7 @@ def failure_after(earlier: Failure | None, step: Step, *, reason: str, message: 
         count = earlier.count + 1
     else:
         count = 1
-    delay_ms = min(_RETRY_DELAY_MS_MIN << min(count - 1, 16), _RETRY_DELAY_MS_MAX)
+    delay_ms = min(_PAUSE_MS_MIN << min(count - 1, 16), _PAUSE_MS_MAX)
     if reason.startswith("image-") or reason in (ISO_HASH, SNAPSHOT_LATE):
         delay_ms *= _BAD_IMAGE_FACTOR
     return Failure(step=step, reason=reason, message=message, count=count, retry_at_ms=now_ms + delay_ms)

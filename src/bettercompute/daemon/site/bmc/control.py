@@ -238,7 +238,7 @@ class BmcControl:
             if payload.network_boot:
                 await visit.set_network_boot(bios=payload.bios, uefi=payload.uefi)
         except HandlerFailed as failure:
-            # Do not leave off a machine that was running. After a refused login, another try could lock the account.
+            # Switch a machine that was running on again, unless a login was refused: more could lock the account.
             if visit.must_restore_power and failure.reason != AUTH:
                 with contextlib.suppress(HandlerFailed):
                     await self._switch_on(visit)
