@@ -51,11 +51,14 @@ class SystemIds:
     def uuid7(self) -> str:
         """Return a new UUIDv7; a second one within a millisecond, or after a clock step back, still sorts later."""
         entropy = int.from_bytes(os.urandom(10), "big")
-        # The milliseconds and a 12-bit counter, which starts at a random value in its lower half.
-        stamp = (time.time_ns() // 1_000_000 << 12) | (entropy >> 64 & 0x7FF)
-        self._last = stamp = max(stamp, self._last + 1)
+        now_ms = time.time_ns() // 1_000_000
+        # A stamp is the milliseconds and a 12-bit counter, which starts at a random value in its lower half.
+        first_counter = (entropy >> 64) & 0x7FF
+        self._last = stamp = max((now_ms << 12) | first_counter, self._last + 1)
+        milliseconds, counter = stamp >> 12, stamp & 0xFFF
+        random_bits = entropy & ((1 << 62) - 1)
         # The fields of a UUIDv7: 48 bits of milliseconds, version 7, the counter, variant 0b10, and 62 random bits.
-        value = (stamp >> 12) << 80 | 0x7 << 76 | (stamp & 0xFFF) << 64 | 0b10 << 62 | (entropy & (1 << 62) - 1)
+        value = milliseconds << 80 | 0x7 << 76 | counter << 64 | 0b10 << 62 | random_bits
         # Formatted by hand: `uuid.UUID` costs four times as much, and each event and command has an id.
         digits = f"{value:032x}"
         return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"

@@ -43,7 +43,8 @@ async def may_continue(
         node_ids=list(node_ids),
         begun_at_ms=begun_at_ms,
     )
-    pauses = holding(await dispatch_pauses.in_force(queries), kinds)
+    pauses_of_kinds = holding(await dispatch_pauses.in_force(queries), kinds)
+    # An "ended" node was revoked or has joined again. An "ended" caller was revoked or has expired.
     return decide(
-        restored=restored, ended_node_id=row["ended_node_id"], ended_caller=row["ended_caller"], pauses=pauses
+        restored=restored, ended_node_id=row["ended_node_id"], ended_caller=row["ended_caller"], pauses=pauses_of_kinds
     )

@@ -58,8 +58,8 @@ class Adopted(NamedTuple):
 def interval_of(row: Row) -> Interval:
     """Return the interval in the first columns of a row."""
     values = tuple(row.values())
-    # Resource id, owner, name and reference; the seven fields of `Meter`; start and end time.
-    return Interval._make((*values[:4], Meter._make(values[4:11]), *values[11:13]))
+    resource, meter, period = values[:4], Meter._make(values[4:11]), values[11:13]
+    return Interval._make((*resource, meter, *period))
 
 
 async def open_of(queries: Queries, resource_ids: Collection[str]) -> dict[str, list[Interval]]:
@@ -92,7 +92,7 @@ async def set_order_reference(
 
 
 def _part(meter: Meter) -> str:
-    """Return what tells a resource's intervals of one kind apart, such as an instance's licences."""
+    """Return the column `part`, which tells a resource's open intervals of one kind apart, such as two licences."""
     return meter.shown_item if meter.kind in (Kind.LICENCE, Kind.VOLUME) else ""
 
 

@@ -55,10 +55,10 @@ async def store_sections(transaction: Queries, sections: Sequence[NewSection]) -
 
     If a node's section occurs twice, the last one wins. Sections of deleted nodes are dropped.
     """
-    last = {(section.node_id, section.section): section for section in sections}
-    if not last:
+    latest = {(section.node_id, section.section): section for section in sections}
+    if not latest:
         return
-    ordered = [last[key] for key in sorted(last)]
+    ordered = [latest[key] for key in sorted(latest)]
     await transaction.execute(
         "inventory.store_sections",
         node_ids=[section.node_id for section in ordered],
@@ -86,6 +86,7 @@ async def record_hashes(transaction: Queries, hashes: Mapping[str, Mapping[str, 
 
 async def replace_hashes(transaction: Transaction, *, node_id: str, hashes: Mapping[str, bytes]) -> None:
     """Replace all hashes of a node by those of its Hello."""
+    # The statement keeps the hashes of `sections`, and deletes the others.
     await transaction.execute("inventory.forget_hashes", node_id=node_id, sections=sorted(hashes))
     await record_hashes(transaction, {node_id: hashes})
 
@@ -131,7 +132,7 @@ async def unlabelled(queries: Queries, *, page_size: int) -> list[UnlabelledSect
 async def set_labels(transaction: Transaction, labels: Sequence[tuple[str, str, str]]) -> None:
     """Set system labels: node id, key and value. An empty value removes the label."""
     removed = [(node_id, key) for node_id, key, value in labels if not value]
-    to_set = sorted(label for label in labels if label[2])
+    to_set = sorted((node_id, key, value) for node_id, key, value in labels if value)
     await transaction.execute("inventory.remove_labels", **columns(removed, "node_ids", "keys"))
     await transaction.execute("inventory.set_labels", **columns(to_set, "node_ids", "keys", "values"))
 

@@ -86,15 +86,20 @@ async def state(queries: Queries) -> LedgerState:
 async def lock(transaction: Transaction) -> LedgerState:
     """Take the ledger's lock, and then return the ledger's state."""
     await transaction.execute("ledger.lock")
-    await transaction.execute("instances.plan_for_arguments")  # generic plans are slow with optional filters
+    await _use_custom_plans(transaction)
     return await state(transaction)
 
 
 async def read_one_moment(transaction: Transaction) -> LedgerState:
     """Begin a transaction that sees no later change, and return the ledger's state in it."""
     await transaction.execute("ledger.one_moment")
-    await transaction.execute("instances.plan_for_arguments")
+    await _use_custom_plans(transaction)
     return await state(transaction)
+
+
+async def _use_custom_plans(transaction: Transaction) -> None:
+    """Make PostgreSQL plan each statement for its arguments. Generic plans are slow with optional filters."""
+    await transaction.execute("instances.plan_for_arguments")
 
 
 async def advance(transaction: Transaction, *, open_day: date, step: str | None, after: str = "") -> None:
@@ -121,7 +126,8 @@ async def add(transaction: Transaction, new: Sequence[Line], changed: Mapping[Ch
             (charge.month, charge.resource_id, charge.charge_id, charge.kind, *total)
             for charge, total in changed.items()
         ]
-        await transaction.execute("ledger.put_totals", **columns(total_rows, *StoredTotal._fields[:4], *Total._fields))
+        total_names = ("month", "resource_id", "charge_id", "kind", *Total._fields)
+        await transaction.execute("ledger.put_totals", **columns(total_rows, *total_names))
 
 
 async def lines(
@@ -136,7 +142,7 @@ async def lines(
     """Return the lines after a day and a position, by their positions."""
     period = {"after_day": after[0], "after_position": after[1], "until_day": until_day}
     async with database.transaction() as transaction:
-        await transaction.execute("instances.plan_for_arguments")
+        await _use_custom_plans(transaction)
         rows = await transaction.fetch(
             "ledger.lines", owner=owner, owner_prefix=owner_prefix, page_size=page_size, **period
         )
@@ -147,7 +153,8 @@ async def sums(queries: Queries, *, owner: str, month: date, until_day: date) ->
     """Return the quantity and the amount that a month's days have booked for each invoice item of an owner."""
     found: dict[InvoiceItem, tuple[int, int]] = {}
     for row in await queries.fetch("ledger.sums", owner=owner, month=month, until_day=until_day):
-        quantity, amount = found.get(item := _item(row), (0, 0))
+        item = _item(row)
+        quantity, amount = found.get(item, (0, 0))
         found[item] = quantity + int(row["quantity"]), amount + int(row["amount"])
     return found
 
@@ -176,7 +183,7 @@ async def totals(queries: Queries, resource_ids: Collection[str], months: Collec
 async def bookings(
     queries: Queries, *, owner: str | None, day: date, from_ms: int, until_ms: int, after: str, page_size: int
 ) -> list[str]:
-    """Return the next bookings that overlap a period, or that were accepted on a day."""
+    """Return the next bookings that overlap a period, or whose unconfirmed usage an admin accepted on `day`."""
     times = {"day": day, "from_ms": from_ms, "until_ms": until_ms}
     rows = await queries.fetch("ledger.bookings", owner=owner, after=after, page_size=page_size, **times)
     return [row["booking_id"] for row in rows]

@@ -72,7 +72,8 @@ async def detect_and_set_holds(
 ) -> None:
     """Set the holds if the data was last served on another timeline, or has been loaded into another cluster.
 
-    `recovered`: the caller has replayed a log. A major upgrade after that would hide the new timeline.
+    `recovered`: the caller has restored a backup and replayed its WAL. Set the holds even if no new timeline shows,
+        as after a major upgrade of PostgreSQL.
     `failed_ms`: when the old server failed. Without it, that server may have taken orders until now.
     `survivor`: the calling process, if it has found all its commits.
     """
@@ -88,7 +89,7 @@ async def detect_and_set_holds(
         is_new_timeline = identity["is_other_timeline"] and not identity["is_other_cluster"]
         if is_from_dump:
             _log.warning("the database was loaded from a dump: see `better-compute recovery list`")
-            await recovery.mark(transaction)
+            await recovery.mark(transaction)  # sets all holds of a restore
             await recovery.end_all_sessions(transaction)
         elif recovered or is_new_timeline:
             _log.warning("the database is on a new timeline: see `better-compute recovery list`")
@@ -97,7 +98,9 @@ async def detect_and_set_holds(
             # After a replay, no process can confirm that nothing was lost: a backup always lags, and its restore stops
             # every process.
             processes = None if recovered else await history_stamps.running_processes(transaction)
-            await _hold(transaction, lost, processes=processes, is_idle=processes == [survivor])
+            # If the only process has found all its commits, it committed nothing in the span.
+            is_idle = processes == [survivor]
+            await _hold(transaction, lost, processes=processes, is_idle=is_idle)
         await transaction.execute("lost_tail.store_identity")
 
 

@@ -41,9 +41,10 @@ async def page(queries: Queries, *, after: Lease, page_size: int) -> list[Bindin
 
 async def list_in_ranges(queries: Queries, ranges: Iterable[Range]) -> dict[Binding, bool]:
     """Return the bindings in these ranges, each with whether its address is free."""
-    spans = [ip_range for ip_range in ranges if ip_range.version == 4]
-    firsts, lasts = [span.lease(0) for span in spans], [span.lease(span.count - 1) for span in spans]
-    rows = await queries.fetch("mac_addresses.within", firsts=firsts, lasts=lasts) if spans else ()
+    ipv4_ranges = [ip_range for ip_range in ranges if ip_range.version == 4]
+    firsts = [ip_range.lease(0) for ip_range in ipv4_ranges]
+    lasts = [ip_range.lease(ip_range.count - 1) for ip_range in ipv4_ranges]
+    rows = await queries.fetch("mac_addresses.within", firsts=firsts, lasts=lasts) if ipv4_ranges else ()
     return {Binding(row["address"], row["mac_address"], row["node_id"]): row["is_free"] for row in rows}
 
 

@@ -71,14 +71,14 @@ class Target:
     """The fields of each `DiskTarget`."""
     all_disks: bool = False
     held: Mapping[str, str] = field(default_factory=dict)
-    """The commands that are held until approvers sign them, by kind. Switch port requests are keyed by name instead."""
+    """The ids of the commands that wait for approvers' signatures, by kind, or by name for switch port requests."""
     bmc: bool = False
     """The machine has a BMC that the workflow can use."""
     rented: bool = False
     wipe_level: str = ""
     """The wipe level for this machine. It equals the rollout's level, unless the machine needs another."""
     completes: bool = False
-    """`all_disks` is true only if earlier wipes are counted too. The machine must have been off since then."""
+    """This wipe erases only the disks that earlier wipes have left. The machine must have been off since those."""
     boot_options: Mapping[str, Any] = field(default_factory=dict)
     """The fields of its `BootOptions`."""
     port_requests: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
@@ -220,7 +220,7 @@ def progress_in(stored: Mapping[str, Any] | None) -> Progress | None:
     # The slice drops fields that a newer release has added.
     checks = tuple(Check(*check[: len(Check._fields)]) for check in stored.get("checks", ()))
     decoded = {"step": Step(stored["step"]), "differences": tuple(stored["differences"]), "checks": checks}
-    return _known(Progress, {**stored, **decoded})
+    return _from_known_fields(Progress, {**stored, **decoded})
 
 
 async def get(queries: Queries, *, workflow_ids: Sequence[str]) -> dict[str, MachineWorkflow]:
@@ -264,9 +264,10 @@ async def agents(queries: Queries, *, agent_ids: Sequence[str]) -> dict[str, Sit
 
 
 def was_restored(agent: NodeGenerations) -> bool:
-    """Return whether a site agent has had specs that the database has lost. A forgotten agent begins at 0 again."""
+    """Return whether a site agent has had specs that the database has lost."""
+    is_known = agent.generation > 0  # a forgotten agent begins at 0 again, which is no sign of a restore
     # `overtaken_by` returns the generation that the agent reports, if that is above the database's.
-    return agent.generation > 0 and overtaken_by(agent) is not None
+    return is_known and overtaken_by(agent) is not None
 
 
 async def update(transaction: Transaction, rollout: StoredRollout, changes: Sequence[Change]) -> None:
@@ -286,16 +287,16 @@ async def leases(transaction: Transaction, *, agent_id: str) -> list[Lease]:
     """Return the leases that an agent must have. The caller has locked the agent's spec."""
     found = []
     for row in await transaction.fetch("machine_workflows.leases", agent_id=agent_id, steps=list(LEASED_STEPS)):
-        files = json_columns.decode(row["lease"])
+        stored = json_columns.decode(row["lease"])
         found.append(
             Lease(
                 workflow_id=row["workflow_id"],
                 mac_address=row["mac_address"],
                 not_after_ms=row["not_after_ms"],
-                ramdisk_sha256=bytes.fromhex(files["ramdisk_sha256"]),
-                image_sha256=bytes.fromhex(files["image_sha256"]),
-                stay=files["stay"],
-                options=_known(BootOptions, files),
+                ramdisk_sha256=bytes.fromhex(stored["ramdisk_sha256"]),
+                image_sha256=bytes.fromhex(stored["image_sha256"]),
+                stay=stored["stay"],
+                options=_from_known_fields(BootOptions, stored),
             )
         )
     return found
@@ -354,18 +355,13 @@ def _workflow(row: Mapping[str, Any], data: Mapping[str, Any]) -> MachineWorkflo
         workflow_id=row["workflow_id"],
         name=row["subject"],
         agent_id=row["agent_id"],
-        target=_known(Target, data["target"]),
+        target=_from_known_fields(Target, data["target"]),
         network_config=data.get("network_config", ""),
         superseded_by=row["superseded_by"],
     )
 
 
-def _known(record: type[_Record], stored: Mapping[str, Any]) -> _Record:
+def _from_known_fields(record: type[_Record], stored: Mapping[str, Any]) -> _Record:
     """Return a record without the fields that a newer release has added."""
-    return record(
-        **{
-            record_field.name: stored[record_field.name]
-            for record_field in fields(record)
-            if record_field.name in stored
-        }
-    )
+    known_names = [record_field.name for record_field in fields(record)]
+    return record(**{name: stored[name] for name in known_names if name in stored})

@@ -235,9 +235,9 @@ async def list_effective_checks(queries: Queries, *, name: str) -> tuple[Check, 
     row = await queries.fetch_one("machines.last_check", name=name)
     if row is None:
         return ()
-    last = _last_check(row["last_check"])
-    cleared = failures(last.checks) if last.cleared_by else []
-    return tuple(check for check in last.checks if check not in cleared)
+    last_check = _last_check(row["last_check"])
+    cleared = failures(last_check.checks) if last_check.cleared_by else []
+    return tuple(check for check in last_check.checks if check not in cleared)
 
 
 async def set_tenant(transaction: Transaction, *, name: str, tenant: str) -> None:

@@ -126,13 +126,13 @@ async def status(dsn: str, *, folder: Path = FOLDER) -> SchemaStatus:
 async def require_current(dsn: str, *, folder: Path = FOLDER) -> None:
     """Refuse a schema that lacks an expand migration, or that a newer release has contracted."""
     schema = await status(dsn, folder=folder)
-    _refuse_changed(schema)
+    _require_unchanged(schema)
     missing = [migration for migration in schema.pending if migration.phase is MigrationPhase.EXPAND]
     if missing:
         raise _refusal(f"the database lacks migration {_title(missing[0])}: run `better-compute db migrate` first")
     contracted = [migration for migration in schema.newer if migration.phase is MigrationPhase.CONTRACT]
     if contracted:
-        raise _refuse_newer(contracted[-1])
+        raise _newer_schema_error(contracted[-1])
 
 
 async def migrate(dsn: str, *, folder: Path = FOLDER, contract: bool = False) -> list[Migration]:
@@ -173,9 +173,9 @@ async def _migrate(lock_connection: DedicatedConnection, dsn: str, *, folder: Pa
 
 async def _due(connection: DedicatedConnection, *, folder: Path, contract: bool) -> list[Migration]:
     schema = _compare(await _applied(connection), read(folder))
-    _refuse_changed(schema)
+    _require_unchanged(schema)
     if schema.newer:
-        raise _refuse_newer(schema.newer[-1])
+        raise _newer_schema_error(schema.newer[-1])
     pending = list(schema.pending)
     # Leave out trailing contract migrations, unless they were requested or the database is empty.
     while pending and schema.applied and not contract and pending[-1].phase is MigrationPhase.CONTRACT:
@@ -254,6 +254,7 @@ async def _apply(connection: DedicatedConnection, migration: Migration) -> None:
 
 
 async def _create_own_tables(connection: DedicatedConnection) -> None:
+    """Create the runner's own tables, with one retry if another runner creates them at the same moment."""
     for last_attempt in (False, True):
         try:
             await connection.script(_OWN_TABLES)
@@ -289,7 +290,7 @@ def _title(migration: Migration | Applied) -> str:
     return f"{migration.version:04d}_{migration.name}.{migration.phase.value}"
 
 
-def _refuse_changed(schema: SchemaStatus) -> None:
+def _require_unchanged(schema: SchemaStatus) -> None:
     if schema.changed:
         raise _refusal(
             f"migration {_title(schema.changed[0])} was changed after it was applied to this database: "
@@ -297,7 +298,7 @@ def _refuse_changed(schema: SchemaStatus) -> None:
         )
 
 
-def _refuse_newer(newest: Applied) -> Refused:
+def _newer_schema_error(newest: Applied) -> Refused:
     return _refusal(
         f"the database has migration {_title(newest)}, which this program does not know: "
         "a newer better-compute has migrated it; run that version, or restore an earlier backup"

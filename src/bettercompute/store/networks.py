@@ -100,11 +100,8 @@ class Network:
     @property
     def families(self) -> list[list[Range]]:
         """Return its IPv4 ranges and its IPv6 ranges, if it has any. An instance gets a lease from each list."""
-        return [
-            found
-            for version in (4, 6)
-            if (found := [ip_range for ip_range in self.ranges if ip_range.version == version])
-        ]
+        by_version = [[ip_range for ip_range in self.ranges if ip_range.version == version] for version in (4, 6)]
+        return [ranges for ranges in by_version if ranges]
 
 
 async def get(queries: Queries, name: str) -> Network | None:
@@ -161,30 +158,33 @@ async def update(transaction: Transaction, network: Network, *, removed: Sequenc
         old_gateways=list(map(addresses.gateway_text, network.old_gateways)),
         reserved=list(map(str, network.reserved)),
         shared=SHARED_PREFIX_HOLDER,
-        **_bounds(removed),
+        **_address_bounds(removed),
     )
 
 
 async def delete(transaction: Transaction, network: Network) -> None:
     """Remove a network, and forget which of its addresses were once leased."""
     await transaction.execute(
-        "networks.delete", name=network.name, shared=SHARED_PREFIX_HOLDER, **_bounds(network.ranges)
+        "networks.delete", name=network.name, shared=SHARED_PREFIX_HOLDER, **_address_bounds(network.ranges)
     )
 
 
 async def used(queries: Queries, ranges: Sequence[Range]) -> list[int]:
     """Return for each range how many of its leases an instance has."""
-    return [row["used"] for row in await queries.fetch("networks.used", shared=SHARED_PREFIX_HOLDER, **_bounds(ranges))]
+    return [
+        row["used"]
+        for row in await queries.fetch("networks.used", shared=SHARED_PREFIX_HOLDER, **_address_bounds(ranges))
+    ]
 
 
 async def count_blocked_leases(queries: Queries, ranges: Sequence[Range]) -> list[int]:
     """Return for each range how many of its unused leases are blocked."""
-    return [row["blocked"] for row in await queries.fetch("networks.blocked", **_bounds(ranges))]
+    return [row["blocked"] for row in await queries.fetch("networks.blocked", **_address_bounds(ranges))]
 
 
 async def highest(queries: Queries, ranges: Sequence[Range]) -> list[Lease | None]:
     """Return for each range the highest lease that an instance has or had, apart from the chosen ones."""
-    return [row["highest"] for row in await queries.fetch("networks.highest", **_spans(ranges))]
+    return [row["highest"] for row in await queries.fetch("networks.highest", **_lease_bounds(ranges))]
 
 
 async def list_explicitly_requested(queries: Queries, *, first: Lease, last: Lease) -> set[Lease]:
@@ -197,18 +197,18 @@ async def longest_free(queries: Queries, ranges: Sequence[Range], *, with_edges:
 
     `with_edges`: also consider the IPv4 addresses that end in .0 or .255.
     """
-    row = await queries.fetch_one("networks.longest_free", **_spans(ranges), with_edges=with_edges)
+    row = await queries.fetch_one("networks.longest_free", **_lease_bounds(ranges), with_edges=with_edges)
     return None if row is None else row["address"]
 
 
 async def last_released_by(queries: Queries, ranges: Sequence[Range], *, owner: str) -> Lease | None:
     """Return the free lease of these ranges that was an owner's floating address most recently, and is not blocked."""
-    row = await queries.fetch_one("networks.last_released_by", **_spans(ranges), owner=owner)
+    row = await queries.fetch_one("networks.last_released_by", **_lease_bounds(ranges), owner=owner)
     return None if row is None else row["address"]
 
 
 async def known(queries: Queries, *, first: Lease, last: Lease, with_edges: bool = True) -> int:
-    """Return how many leases from `first` to `last` an instance has or had."""
+    """Return how many leases from `first` to `last` an instance has or had, or are blocked."""
     [row] = await queries.fetch("networks.known", first=first, last=last, with_edges=with_edges)
     return int(row["known"])
 
@@ -246,7 +246,9 @@ async def release_shared_prefix(transaction: Transaction, prefix: Lease) -> None
 
 async def instance_ids(queries: Queries, network: Network) -> list[str]:
     """Return the ids of all holders of a network's addresses. Not all of them are instances."""
-    return [row["instance_id"] for row in await queries.fetch("networks.instance_ids", **_bounds(network.ranges))]
+    return [
+        row["instance_id"] for row in await queries.fetch("networks.instance_ids", **_address_bounds(network.ranges))
+    ]
 
 
 async def list_instance_leases(queries: Queries, instance_ids: Sequence[str]) -> set[tuple[str, Lease]]:
@@ -273,7 +275,7 @@ async def release(transaction: Transaction, *, instance_id: str, released_by: st
     await transaction.execute("networks.release", instance_id=instance_id, released_by=released_by)
 
 
-def _spans(ranges: Sequence[Range]) -> dict[str, list[Lease]]:
+def _lease_bounds(ranges: Sequence[Range]) -> dict[str, list[Lease]]:
     """Return the first and the last lease of each range, as arguments of a statement."""
     return {
         "firsts": [ip_range.lease(0) for ip_range in ranges],
@@ -281,8 +283,8 @@ def _spans(ranges: Sequence[Range]) -> dict[str, list[Lease]]:
     }
 
 
-def _bounds(ranges: Sequence[Range]) -> dict[str, list[Lease]]:
-    """Like `_spans`, but the bounds also enclose the single IPv6 addresses of each range.
+def _address_bounds(ranges: Sequence[Range]) -> dict[str, list[Lease]]:
+    """Like `_lease_bounds`, but the bounds also enclose the single IPv6 addresses of each range.
 
     PostgreSQL sorts a prefix before the addresses in it. So the upper bound is the range's last address, and the lower
     bound is its first lease if that starts at the range's first address.

@@ -24,6 +24,7 @@ class EventPosition:
 
 
 NEWEST = EventPosition(_ABOVE_ALL, MAX_BIGINT)
+"""A position after every event, for the first page."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

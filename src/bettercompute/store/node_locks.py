@@ -205,7 +205,8 @@ async def _end_commands(
             batch=END_BATCH,
         )
         for row in rows:
-            counts[CommandState(row["state"])] = counts.get(CommandState(row["state"]), 0) + 1
+            final_state = CommandState(row["state"])
+            counts[final_state] = counts.get(final_state, 0) + 1
             ended.append(row["command_id"])
         if len(rows) < END_BATCH:
             break

@@ -26,7 +26,10 @@ log = structlog.get_logger(__name__)
 def notify_after_commit(transaction: Transaction, names: Mapping[str, Iterable[str]]) -> None:
     """Notify after the transaction commits. `names` maps each channel to the names of the things that changed."""
     arguments = _notify_arguments(names)
-    if arguments["channels"] and ("notifications.tell", arguments) not in transaction.deferred:
+    if not arguments["channels"]:
+        return
+    is_already_queued = ("notifications.tell", arguments) in transaction.deferred
+    if not is_already_queued:
         transaction.after_commit("notifications.tell", **arguments)
 
 

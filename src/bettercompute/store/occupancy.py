@@ -31,7 +31,9 @@ async def subjects_of_batch(queries: Queries, *, batch_id: str, kinds: Sequence[
     """Return the nodes, and the machines, that a batch's commands of these kinds act on."""
     rows = await queries.fetch("occupancy.subjects_of_batch", batch_id=batch_id, kinds=list(kinds))
     # `machine` is set for a command to a ramdisk or a BMC, which acts on that physical machine and not on its node.
-    return {row["node_id"] for row in rows if not row["machine"]}, {row["machine"] for row in rows if row["machine"]}
+    node_ids = {row["node_id"] for row in rows if not row["machine"]}
+    machines = {row["machine"] for row in rows if row["machine"]}
+    return node_ids, machines
 
 
 def _occupancy(row: Row) -> Occupancy:

@@ -81,9 +81,12 @@ async def list_page(
     after: str,
     page_size: int,
 ) -> list[Outage]:
-    """Return the outages that overlap a period, in the order of their ids."""
+    """Return the outages that overlap a period, in the order of their ids.
+
+    A running instance whose host has been offline for `SILENT_MS` is listed too, although it has no stored outage yet.
+    """
     async with database.transaction() as transaction:
-        await transaction.execute("instances.plan_for_arguments")
+        await transaction.execute("instances.plan_for_arguments")  # generic plans are slow with optional filters
         rows = await transaction.fetch(
             "outages.list",
             instance_id=instance_id,

@@ -62,7 +62,7 @@ async def publish(transaction: Transaction, events: Sequence[NewEvent]) -> None:
         node_ids=[event.node_id for event in events],
         payloads=[json_columns.encode(event.payload) for event in events],
         channel=channels.OUTBOX,
-        hints=list(channels.payloads(event.type for event in events)),
+        hints=list(channels.payloads(event.type for event in events)),  # NOTIFY payloads, which wake the publisher
     )
 
 

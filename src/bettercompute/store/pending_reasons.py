@@ -50,15 +50,16 @@ async def _approvals(queries: Queries, batch_id: str | None) -> Approvals | None
     """Return the approvals of a batch that waits for them."""
     if batch_id is None:
         return None
-    batch, approver_set = await approvers.batch(queries, batch_id=batch_id), await approvers.current(queries)
+    batch = await approvers.batch(queries, batch_id=batch_id)
+    approver_set = await approvers.current(queries)
     if batch is None or batch.state != approvers.WAITING:
         return None
-    kids = [messages.Signature.FromString(signature).kid for signature in batch.signatures]
-    counting = approver_set.kids if approver_set else frozenset()
+    signer_key_ids = [messages.Signature.FromString(signature).kid for signature in batch.signatures]
+    approver_key_ids = approver_set.kids if approver_set else frozenset()
     names = approver_set.names if approver_set else {}
     return Approvals(
         batch_id=batch_id,
-        approved_by=tuple(names.get(kid) or kid for kid in kids if kid in counting),
+        approved_by=tuple(names.get(key_id) or key_id for key_id in signer_key_ids if key_id in approver_key_ids),
         required=approver_set.approvers.threshold if approver_set else 0,
     )
 

@@ -164,8 +164,9 @@ async def overwrite_from_agent_record(transaction: Transaction, pool: str, recor
     values = {name: getattr(record, name) for name in (*names, "image_id", "deleted_at_ms")}
     if await transaction.fetch_one("pool_disks.adopt", pool=pool, **values) is None:
         return  # another pool has a disk with this id
-    known_users = {attachment.ceph_user for attachment in await attachments(transaction, disk_ids=[record.disk_id])}
-    await delete_attachments(transaction, known_users - {holder.user for holder in record.holders})
+    stored_users = {attachment.ceph_user for attachment in await attachments(transaction, disk_ids=[record.disk_id])}
+    # The record's `holders` are the disk's attachments, as the agent knows them.
+    await delete_attachments(transaction, stored_users - {holder.user for holder in record.holders})
     for holder in record.holders:
         adopted = Attachment(
             ceph_user=holder.user,

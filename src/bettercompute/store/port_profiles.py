@@ -68,7 +68,6 @@ async def rented(queries: Queries, *, name: str) -> list[tuple[str, str, dict[st
 
 
 def _profile(row: Row) -> PortProfile:
-    to_boot, to_tenant = (
-        [PortRequest.of(request) for request in json.loads(row[key])] for key in ("to_boot", "to_tenant")
-    )
+    to_boot = [PortRequest.of(request) for request in json.loads(row["to_boot"])]
+    to_tenant = [PortRequest.of(request) for request in json.loads(row["to_tenant"])]
     return PortProfile(name=row["name"], to_boot=to_boot, to_tenant=to_tenant)

@@ -41,7 +41,7 @@ __all__ = [
 ]
 
 _NO_RANGE: Final = "0.0.0.0/31"
-"""Stored for a network without a range. Migration 0104 says why the column is not NULL instead."""
+"""Stored for a network without a range, because release 0.3.0 cannot list a network whose range is NULL."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -157,7 +157,8 @@ async def lock_network(transaction: Transaction, network_id: str) -> PrivateNetw
 async def set_range(transaction: Transaction, network: PrivateNetwork) -> None:
     """Store the subnets of a locked network."""
     # Store the gateways separately, because release 0.5.0 cannot read an additional subnet with a `gateway` key.
-    further = [
+    gateway_by_range = {str(subnet.range): subnet.gateway for subnet in network.subnets if subnet.gateway is not None}
+    further_without_gateways = [
         {key: value for key, value in asdict(further_subnet).items() if key != "gateway"}
         for further_subnet in network.further_subnets
     ]
@@ -168,10 +169,8 @@ async def set_range(transaction: Transaction, network: PrivateNetwork) -> None:
         first_reserved=network.first_reserved,
         nameservers=network.nameservers,
         allocation_pools=network.allocation_pools,
-        further_subnets=json.dumps(further, default=str),
-        gateways=json.dumps(
-            {str(subnet.range): subnet.gateway for subnet in network.subnets if subnet.gateway is not None}
-        ),
+        further_subnets=json.dumps(further_without_gateways, default=str),
+        gateways=json.dumps(gateway_by_range),
     )
 
 

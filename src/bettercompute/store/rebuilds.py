@@ -33,7 +33,8 @@ async def forget(transaction: Transaction, instance_id: str) -> None:
 
 async def before(transaction: Transaction, instance_id: str) -> messages.InstanceSpec | None:
     """Return the spec from before the last rebuild. If release 0.3.0 stored it, it has only `image` and `rebuilds`."""
-    return (await read(transaction, instance_id))[0]
+    before_spec, _after_spec = await read(transaction, instance_id)
+    return before_spec
 
 
 async def read(
@@ -43,8 +44,8 @@ async def read(
     row = await transaction.fetch_one("rebuilds.before", instance_id=instance_id)
     if row is None:
         return None, None
-    before_spec, after_bytes = messages.InstanceSpec.FromString(row["before_rebuild"]), row["after_rebuild"]
+    before_spec = messages.InstanceSpec.FromString(row["before_rebuild"])
     # Release 0.3.0 stores the old spec without an id and does not update `after_rebuild`, so ignore that column then.
-    if after_bytes is None or not before_spec.instance_id:
+    if row["after_rebuild"] is None or not before_spec.instance_id:
         return before_spec, None
-    return before_spec, messages.InstanceSpec.FromString(after_bytes)
+    return before_spec, messages.InstanceSpec.FromString(row["after_rebuild"])

@@ -121,6 +121,7 @@ async def hold_until_hosts_report(queries: Queries, *, automatic: bool, except_h
     # A report from before the restore would pass for a new one if it were verified afterwards.
     await queries.execute("recovery.skip_unverified_reports")
     await queries.execute("recovery.mark_hosts", except_hosts=list(except_hosts))
+    # An unfinished request for a floating address would take it from an instance that has got it since. Fail those.
     await queries.execute("recovery.mark_addresses")
     await queries.execute("recovery.mark_doubts", topics=[Topic.CHANGES, Topic.ADDRESSES], automatic=automatic)
     await volumes.require_scan_of_all_pools(queries)
@@ -169,6 +170,7 @@ async def has_unreported_host(queries: Queries) -> bool:
 async def find_host_without_report(queries: Queries, *, besides: Sequence[str] = ()) -> str:
     """Return a host of VMs that has sent no report at all since the restore, and is not lost. Empty: there is none."""
     rows = [row for row in await queries.fetch("recovery.silent_hosts") if row["node_id"] not in besides]
+    # `room` is the host's last report of its capacity. A host without a runtime (a hypervisor) can run no VM.
     return next((row["node_id"] for row in rows if HostRoom.FromString(row["room"]).runtimes), "")
 
 

@@ -60,15 +60,15 @@ async def daemons(queries: Queries, *, node_ids: Sequence[str]) -> list[Daemon]:
             node_id=row["node_id"],
             version=row["daemon_version"] or "",
             capabilities=row["capabilities"],
-            upgrading_to=[
-                messages.DaemonUpgradePayload.FromString(
-                    messages.CommandBody.FromString(body).payload.value
-                ).target_version
-                for body in row["bodies"]
-            ],
+            upgrading_to=[_target_version(body) for body in row["bodies"]],
         )
         for row in await queries.fetch("releases.daemons", node_ids=list(node_ids), kind=UPGRADE_KIND)
     ]
+
+
+def _target_version(command_body: bytes) -> str:
+    payload = messages.CommandBody.FromString(command_body).payload
+    return messages.DaemonUpgradePayload.FromString(payload.value).target_version
 
 
 async def lock(transaction: Transaction) -> None:

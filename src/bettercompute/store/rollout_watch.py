@@ -49,8 +49,8 @@ async def offline(queries: Queries, rollout: StoredRollout) -> list[OfflineNode]
         created_at_ms=rollout.created_at_ms,
         watch_ms=rollout.watch_ms,
         soak_ms=rollout.soak_ms,
-        return_ms=return_within_ms(rollout.watch_ms),
-        restart_ms=ANSWER_GRACE_MS,
+        return_ms=return_within_ms(rollout.watch_ms),  # nodes are excused until a gateway has been up for this long
+        restart_ms=ANSWER_GRACE_MS,  # a restarting command excuses its node for this long
         restarting_kinds=_RESTARTING_KINDS,
     )
     return [OfflineNode(**dict(row)) for row in rows]
@@ -104,7 +104,8 @@ def _memory(row: Row) -> CanaryMemory:
 
 
 def _snapshot(row: Row, *, now_ms: int) -> CanarySnapshot:
-    failing = [
+    conditions = [f"condition {name}" for name in row["conditions"]]
+    failing_sections = [
         f"failing section {state.section}"
         for state in messages.StatusReport.FromString(row["report"] or b"").sections
         if state.convergence == messages.SECTION_CONVERGENCE_FAILED
@@ -113,7 +114,7 @@ def _snapshot(row: Row, *, now_ms: int) -> CanarySnapshot:
         node_id=row["subject"],
         now_ms=now_ms,
         changed_for_ms=now_ms - row["ended_at_ms"],
-        faults=[*(f"condition {name}" for name in row["conditions"]), *failing],
+        faults=[*conditions, *failing_sections],
         **{name: row[name] for name in ("session_epoch", "boot_id", "route", "daemon_started", "asked_to_restart")},
     )
 

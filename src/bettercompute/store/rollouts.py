@@ -67,7 +67,7 @@ class RolloutTerms:
     held: bool = False
     """All commands were made at the start, because approvers sign them together."""
     unbatched: bool = False
-    """Its commands get no approval, and count against the hourly number of such commands that the approvers allow."""
+    """Its commands skip approval. The approvers allow only a limited number of such commands per hour."""
     why: str = ""
     created_by: str
     watch_ms: int = 0
@@ -446,6 +446,7 @@ async def note(
 async def put_back(transaction: Transaction, rollout: StoredRollout, nodes: Sequence[RunningNode]) -> int:
     """Requeue these nodes and return how many were requeued. Their approved, unsent commands are held back again."""
     if nodes and rollout.held:
+        # Each node has only the one command that approvers signed. If a gateway has sent it, the node stays running.
         command_ids = [node.command_id for node in nodes if node.command_id is not None]
         rows = await transaction.fetch("rollouts.hold_again", command_ids=command_ids)
         unsent = {row["command_id"] for row in rows}

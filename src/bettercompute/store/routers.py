@@ -35,7 +35,10 @@ class Router:
 
     def serves(self, address: str) -> bool:
         """Return whether the router is attached to the subnet of `address`, which is in CIDR notation."""
-        return self.network_id is not None and (not self.ranges or str(IPv4Interface(address).network) in self.ranges)
+        if self.network_id is None:
+            return False
+        serves_all_subnets = not self.ranges
+        return serves_all_subnets or str(IPv4Interface(address).network) in self.ranges
 
     def id_for(self, address: str) -> str:
         """Return the `router_id` of a private-only NIC in its network. Empty: that NIC has no outbound route."""

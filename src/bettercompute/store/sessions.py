@@ -173,6 +173,11 @@ async def read_hellos(transaction: Queries, lookups: Sequence[HelloLookup], *, l
 
 def _hello_facts(row: Row, lookup: HelloLookup) -> HelloFacts:
     allowed_kinds = row["allowed_kinds"]
+    lock = revocation = None
+    if row["locked_by"] is not None:
+        lock = Lock(by=row["locked_by"], reason=row["lock_reason"], until_ms=row["locked_until_ms"])
+    if row["revoked_by"] is not None:
+        revocation = Revocation(by=row["revoked_by"], reason=row["revoked_reason"])
     return HelloFacts(
         now_ms=row["now_ms"],
         certificate=replace(
@@ -191,12 +196,8 @@ def _hello_facts(row: Row, lookup: HelloLookup) -> HelloFacts:
             spec_generation=row["spec_generation"] or 0,
             spec_sha256=row["spec_sha256"] or b"",
             conditions=frozenset(row["conditions"]),
-            lock=None
-            if row["locked_by"] is None
-            else Lock(by=row["locked_by"], reason=row["lock_reason"], until_ms=row["locked_until_ms"]),
-            revocation=None
-            if row["revoked_by"] is None
-            else Revocation(by=row["revoked_by"], reason=row["revoked_reason"]),
+            lock=lock,
+            revocation=revocation,
         ),
         commands=tuple(map(_command_in_flight, row["commands"])),
         inventory_hashes=dict(row["sections"]),
@@ -282,7 +283,7 @@ def _plan_arguments(writes: HelloWrites, *, lease: FencingToken, draw_id: Callab
     notices = [(channels.FINISHED, payload) for payload in channels.payloads(writes.finished)]
     if writes.finished:
         notices.append((channels.OUTBOX, telemetry.EVENT_COMMAND_FINISHED))
-    if plan.wake_nodes:
+    if plan.wake_nodes:  # the controllers of specs and inventories have work for this node
         notices.append((channels.NODES, plan.node_id))
     # `plan.replay` says what becomes of the commands that were in flight: they end, are resent, or are held back.
     attempts = {command.command_id: command.attempt for command in plan.replay.resent}
@@ -333,25 +334,16 @@ def _announcements(
     draw_id: Callable[[], str],
 ) -> dict[str, Any]:
     """Return the arguments for the node's conditions, outbox events and `notices` (pairs of channel and payload)."""
-    published = [(channels.OUTBOX, event.name) for event in events]
+    event_notices = [(channels.OUTBOX, event.name) for event in events]
+    condition_rows = [
+        (condition.type, "true" if condition.holds else "false", condition.reason, condition.message)
+        for condition in conditions
+    ]
+    outbox_rows = [(draw_id(), event.name, json.dumps(event.attributes)) for event in events]
     return {
-        **columns(
-            [
-                (condition.type, "true" if condition.holds else "false", condition.reason, condition.message)
-                for condition in conditions
-            ],
-            "condition_types",
-            "condition_statuses",
-            "condition_reasons",
-            "condition_messages",
-        ),
-        **columns(
-            [(draw_id(), event.name, json.dumps(event.attributes)) for event in events],
-            "outbox_ids",
-            "outbox_types",
-            "outbox_payloads",
-        ),
-        **columns([*published, *notices], "notify_channels", "notify_payloads"),
+        **columns(condition_rows, "condition_types", "condition_statuses", "condition_reasons", "condition_messages"),
+        **columns(outbox_rows, "outbox_ids", "outbox_types", "outbox_payloads"),
+        **columns([*event_notices, *notices], "notify_channels", "notify_payloads"),
     }
 
 

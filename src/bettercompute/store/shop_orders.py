@@ -32,6 +32,8 @@ async def cancel_backup_expiry(transaction: Transaction, owner: str, *, also_of_
 
 async def list_with_expired_backups(queries: Queries, *, page_size: int, instance_id: str | None = None) -> list[str]:
     """Return the ids of the deleted instances whose backups have expired. `instance_id` narrows that to one."""
+    # Backups may be evidence while the provider has suspended their account, so those are left out. A suspension by a
+    # shop, a termination or the spending limit (`SUSPENDER`) does not keep them.
     rows = await queries.fetch(
         "shop_orders.expired", page_size=page_size, instance_id=instance_id, limit_suspender=SUSPENDER
     )

@@ -19,6 +19,6 @@ def slices(items: Sequence[_Item], size: int) -> Iterator[Sequence[_Item]]:
 async def paced_slices(items: Sequence[_Item], size: int) -> AsyncIterator[Sequence[_Item]]:
     """Like `slices`, for work that awaits nothing: other tasks run between two slices. Not for a transaction."""
     for number, chunk in enumerate(slices(items, size)):
-        if number:
+        if number > 0:
             await asyncio.sleep(0)
         yield chunk

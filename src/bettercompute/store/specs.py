@@ -126,9 +126,10 @@ async def publish_many(
     )
     by_controller = issued_by == CONTROLLER
     kept = _KEPT_OF_CONTROLLER if by_controller else KEPT
-    if with_history := [node_id for node_id, new in by_node.items() if new.generation > kept]:
+    to_prune = [node_id for node_id, new in by_node.items() if new.generation > kept]
+    if to_prune:
         await transaction.execute(
-            "specs.forget_old", node_ids=with_history, controller=CONTROLLER, by_controller=by_controller, kept=kept
+            "specs.forget_old", node_ids=to_prune, controller=CONTROLLER, by_controller=by_controller, kept=kept
         )
     notifications.notify_after_commit(transaction, {channels.SPECS: node_ids})
 

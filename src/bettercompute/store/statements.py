@@ -75,15 +75,18 @@ def _is_valid_mark(mark: str, reason: str) -> bool:
 
 
 def _statement(name: str, mark: str, reason: str, body: str) -> Statement:
-    arguments: dict[str, int] = {}
+    positions: dict[str, int] = {}
 
-    def number(token: re.Match[str]) -> str:
+    def to_placeholder(token: re.Match[str]) -> str:
         argument = token["argument"]
-        return token[0] if argument is None else f"${arguments.setdefault(argument, len(arguments) + 1)}"
+        if argument is None:  # a string, a comment or a cast
+            return token[0]
+        position = positions.setdefault(argument, len(positions) + 1)
+        return f"${position}"
 
-    sql = _TOKEN.sub(number, body)
+    sql = _TOKEN.sub(to_placeholder, body)
     # Prefix the name as an SQL comment, so that it shows up in pg_stat_activity and the server's log.
-    return Statement(name, mark, reason, f"/* {name} */ {sql}", tuple(arguments))
+    return Statement(name, mark, reason, f"/* {name} */ {sql}", tuple(positions))
 
 
 @cache

@@ -41,7 +41,8 @@ async def every(queries: Queries, *, configured: Store | None) -> list[Store]:
     rows = await queries.fetch("stores.all")
     found = [_store(row) for row in rows]
     if configured is not None:
-        found.insert(1 if rows and rows[0]["is_preferred"] else 0, configured)
+        has_preferred = bool(rows) and rows[0]["is_preferred"]
+        found.insert(1 if has_preferred else 0, configured)
     return found
 
 

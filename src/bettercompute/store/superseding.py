@@ -61,7 +61,7 @@ async def mark(
     return [
         Superseded(workflow_id=row["workflow_id"], state=row["state"], command_id=row["command_id"])
         for row in rows
-        if row["superseded_by"]
+        if row["superseded_by"]  # empty while the rollout still has a part to set on this node
     ]
 
 

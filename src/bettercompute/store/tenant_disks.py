@@ -31,6 +31,7 @@ class Namespace:
 
 async def add(transaction: Transaction, disks: _Disks, *, machine: str, tenant: str) -> None:
     """Record that the tenant could write to these disks. An empty `tenant` means one of our own systems."""
+    # For each NVMe namespace, the total of its drive's namespaces. Other disks get 0.
     totals = [sum(part.size_bytes for part in disk_choice.namespaces(disks, disk.serial)) for disk in disks]
     await transaction.execute("tenant_disks.add", machine=machine, tenant=tenant, drive_sizes=totals, **_columns(disks))
 
@@ -59,8 +60,9 @@ async def write_off(transaction: Transaction, *, machine: str) -> list[messages.
 
 async def returned(queries: Queries, disks: _Disks, *, tenant: str) -> list[messages.Disk]:
     """Return the given disks that any machine has written off, and that may hold data of someone besides `tenant`."""
-    drives = disk_choice.whole_drives(disks, disks)
-    return _disks(await queries.fetch("tenant_disks.returned", tenant=tenant, drives=drives, **_columns(disks)))
+    # An NVMe drive is recognized by its serial alone, whatever namespaces it has now.
+    nvme_serials = disk_choice.whole_drives(disks, chosen=disks)
+    return _disks(await queries.fetch("tenant_disks.returned", tenant=tenant, drives=nvme_serials, **_columns(disks)))
 
 
 async def erased(transaction: Transaction, disks: _Disks, *, machine: str) -> None:

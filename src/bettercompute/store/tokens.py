@@ -188,7 +188,7 @@ async def _recognize_retry_or_refuse(
     use = await transaction.fetch_one("tokens.find_use", token_id=row["token_id"], csr_sha256=csr_sha256)
     if use is not None:
         return _redeemed(row, node_id=use["node_id"], again=True)
-    _refuse_redeeming(row, role=role, asked_node_id=asked_node_id)
+    _require_redeemable(row, role=role, asked_node_id=asked_node_id)
     # No reason to refuse applies any more, so the row has changed between the statements.
     raise refuse(Reason.CONFLICT, f"join token {row['token_id']} changed just now: try again")
 
@@ -223,7 +223,7 @@ def wrong_role_error(token_id: str, *, token_role: str, asked_role: str) -> Refu
     )
 
 
-def _refuse_redeeming(row: Row, *, role: str, asked_node_id: str | None) -> None:
+def _require_redeemable(row: Row, *, role: str, asked_node_id: str | None) -> None:
     token = f"join token {row['token_id']}"
     # `used_at_ms` is set only by a token's last allowed use.
     if row["used_at_ms"] is not None and row["uses"] > 1:

@@ -75,7 +75,8 @@ async def owners(queries: Queries, month: date, *, first: str, page_size: int) -
     names = [row["owner"] for row in rows]
     is_page_full = sum(row["count"] for row in rows) == page_size
     # The cursor is inclusive, because "" is a valid owner. So the next page starts at the lowest text after this one.
-    return names, f"{names[-1]}\x01" if is_page_full else None
+    next_first = f"{names[-1]}\x01" if is_page_full else None
+    return names, next_first
 
 
 async def of_month(queries: Queries, names: Sequence[str], month: date) -> defaultdict[str, list[SentTraffic]]:

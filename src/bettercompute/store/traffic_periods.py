@@ -39,7 +39,9 @@ async def get_terms_and_resets(queries: Queries, instance_ids: Collection[str]) 
         terms[row["instance_id"]].append(TrafficTerms(*(row[name] for name in TrafficTerms._fields)))
     for row in await queries.fetch("traffic_periods.resets", instance_ids=list(instance_ids)):
         resets[row["instance_id"]].append(TrafficReset(*(row[name] for name in TrafficReset._fields)))
-    return {key: TrafficTermsHistory(terms[key], resets[key]) for key in {*terms, *resets}}
+    return {
+        instance_id: TrafficTermsHistory(terms[instance_id], resets[instance_id]) for instance_id in {*terms, *resets}
+    }
 
 
 async def list_sent_since(

@@ -80,7 +80,8 @@ async def publish(
         return newest
     stored_version = 0 if newest is None else newest.version
     row = await transaction.fetch_one("trust.highest_held", believed_max=stored_version + LOST_VERSIONS_MAX)
-    version = max(stored_version, 0 if row is None else row["version"]) + 1
+    highest_on_nodes = 0 if row is None else row["version"]
+    version = max(stored_version, highest_on_nodes) + 1
     await transaction.execute(
         "trust.insert", version=version, content_sha256=content_sha256, signed_bundle=sign(version)
     )
@@ -223,6 +224,7 @@ async def _nodes_behind(
 
 
 def _behind(rows: Sequence[Row]) -> NodesBehind:
+    # The rows are only the first names, and each carries the full count in `total`.
     return NodesBehind(count=rows[0]["total"] if rows else 0, names=tuple(row["name"] for row in rows))
 
 

@@ -20,7 +20,7 @@ from bettercompute.store.database import Queries, Row
 NEWEST: Final = "\uffff"
 LOST_AFTER_MS: Final = 60_000
 """A tunnel that is not marked alive for this long is lost: the API process that served it was killed."""
-_LOST = "the api process that served it exited unexpectedly: see its log"
+_LOST_MESSAGE = "the api process that served it exited unexpectedly: see its log"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -186,8 +186,9 @@ async def list_page(
 
 def _tunnel(row: Row) -> Tunnel:
     plain = {name: row[name] for name in Tunnel.__dataclass_fields__ if name != "request"}
-    if row["ended_at_ms"] is None and row["now_ms"] - row["alive_at_ms"] >= LOST_AFTER_MS:
-        plain |= {"ended_at_ms": row["alive_at_ms"], "reason": TunnelReason.LOST.value, "message": _LOST}
+    is_lost = row["ended_at_ms"] is None and row["now_ms"] - row["alive_at_ms"] >= LOST_AFTER_MS
+    if is_lost:
+        plain |= {"ended_at_ms": row["alive_at_ms"], "reason": TunnelReason.LOST.value, "message": _LOST_MESSAGE}
     return Tunnel(**plain, request=json_columns.decode(row["request"]))
 
 

@@ -27,12 +27,14 @@ async def elapsed_ms_for_uptime(queries: Queries, uptime_ms: int) -> int:
 
     The result is `uptime_ms` plus the outages in between. The periods are visited newest first.
     """
-    ago_ms, left_ms = 0, uptime_ms
+    ago_ms = 0
+    missing_uptime_ms = uptime_ms
     for period in await queries.fetch("uptime.periods"):
-        # Periods overlap or lie in the future if a clock was wrong.
+        # Skip the outage after this period. Periods overlap or lie in the future if a clock was wrong, hence `max`.
         ago_ms = max(ago_ms, period["ended_ms_ago"])
         length_ms = max(0, period["began_ms_ago"] - ago_ms)
-        if length_ms >= left_ms:
+        if length_ms >= missing_uptime_ms:
             break
-        ago_ms, left_ms = ago_ms + length_ms, left_ms - length_ms
-    return ago_ms + left_ms
+        ago_ms += length_ms
+        missing_uptime_ms -= length_ms
+    return ago_ms + missing_uptime_ms

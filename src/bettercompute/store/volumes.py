@@ -74,9 +74,8 @@ async def named(queries: Queries, name: str, *, owner: str | None) -> list[Volum
 
 async def get(queries: Queries, volume_id: str) -> Volume | None:
     """Return a volume by its id."""
-    return next(
-        (volume for volume in await named(queries, volume_id, owner=None) if volume.volume_id == volume_id), None
-    )
+    by_id_or_name = await named(queries, volume_id, owner=None)
+    return next((volume for volume in by_id_or_name if volume.volume_id == volume_id), None)
 
 
 async def page(queries: Queries, *, owner: str | None, after: str, page_size: int) -> list[Volume]:

@@ -228,9 +228,10 @@ async def next_events(queries: Queries, *, after: int, patterns: Sequence[str]) 
     # Every row has the stream's bounds. If no event matches, there is one row, without an event id.
     events = events_of([row for row in rows if row["id"] is not None])
     last_position = rows[0]["last_position"]
+    is_page_full = len(events) == _PAGE_EVENTS
     return Backlog(
         events=events,
-        searched_to=events[-1].position if len(events) == _PAGE_EVENTS else min(until, last_position),
+        searched_to=events[-1].position if is_page_full else min(until, last_position),
         first_position=rows[0]["first_position"],
         last_position=last_position,
     )

@@ -89,7 +89,7 @@ class FakeCommands:
         if lane is not None:
             lane = self.lanes[body.lane] = lanes.on_received(lane)
         command = self.held.get(body.command_id)
-        if command is not None:
+        if command is not None:  # a duplicate delivery only repeats the command's state
             command.attempt = frame.attempt
             update = command.update or self._update(body.command_id, frame.attempt, CommandState.RUNNING)
             self._send((update,))
@@ -98,7 +98,7 @@ class FakeCommands:
             self._send((self.settled[body.command_id],))
             return
         answer = self.levers.answer_to(body.kind)
-        reject = self._reject(body, lane, answer)
+        reject = self._reject_reason(body, lane, answer)
         if reject is not None:
             self._send((self._update(body.command_id, frame.attempt, CommandState.REJECTED, reject=reject),))
             return
@@ -108,8 +108,9 @@ class FakeCommands:
         """Handle a cancel frame: stop a running command, report a finished one, or remember an unknown id."""
         command = self.held.get(frame.command_id)
         if command is None:
-            update = self._update(frame.command_id, 0, CommandState.CANCELLED, reason=CANCELLED)
-            self._settle(frame.command_id, self.settled.get(frame.command_id, update))
+            # A settled command keeps its result. An unknown one is remembered as cancelled, in case it arrives later.
+            cancelled = self._update(frame.command_id, 0, CommandState.CANCELLED, reason=CANCELLED)
+            self._settle(frame.command_id, self.settled.get(frame.command_id, cancelled))
             self._send((self.settled[frame.command_id],))
         elif command.update is not None:
             self._send((command.update,))
@@ -155,21 +156,21 @@ class FakeCommands:
         self.on_begin(body)
         self.held[body.command_id] = command
         if body.lane in self.lanes:
-            self.lanes[body.lane] = lanes.held(self.lanes[body.lane], body.command_id)
+            self.lanes[body.lane] = lanes.held(self.lanes[body.lane], body.command_id)  # takes a credit
         if answer.says_running:
             self._send((self._update(body.command_id, command.attempt, CommandState.RUNNING, started=True),))
         if not answer.ends:
             return
         if body.kind in self.handlers and body.kind not in self.levers.answers:
             task = command.timer = asyncio.create_task(self.handlers[body.kind](body))
-            task.add_done_callback(partial(self._handled, command))
+            task.add_done_callback(partial(self._on_handler_done, command))
         elif answer.delay_ms:
             loop = asyncio.get_running_loop()
             command.timer = loop.call_later(answer.delay_ms / 1000, self.finish, body.command_id)
         else:
             self._end(command, answer)
 
-    def _handled(self, command: AcceptedCommand, task: asyncio.Task[Answer]) -> None:
+    def _on_handler_done(self, command: AcceptedCommand, task: asyncio.Task[Answer]) -> None:
         # `timer` is cleared if the command was ended or forgotten before this callback ran.
         if command.timer is task and not task.cancelled():
             self._end(command, task.result())
@@ -187,7 +188,7 @@ class FakeCommands:
             self.lanes[lane] = lanes.release_credit(self.lanes[lane], command_id)
         self._send((command.update,))
 
-    def _reject(
+    def _reject_reason(
         self, body: messages.CommandBody, lane: DaemonLane | None, answer: Answer
     ) -> messages.CommandRejectReason.ValueType | None:
         if answer.reject is not None:
@@ -224,7 +225,8 @@ class FakeCommands:
     def _settle(self, command_id: str, update: messages.CommandUpdate) -> None:
         self.settled[command_id] = update
         if len(self.settled) > SETTLED_MAX:
-            del self.settled[next(iter(self.settled))]
+            oldest_id = next(iter(self.settled))
+            del self.settled[oldest_id]
 
     def _entry(self, command_id: str, command: AcceptedCommand) -> JournalEntry:
         return JournalEntry(
