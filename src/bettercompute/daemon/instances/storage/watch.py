@@ -84,7 +84,7 @@ class PoolWatch:
 
     def spec_changed(self) -> None:
         """Pass fences on to the instances, and wake those that wait for their pool."""
-        if not self._running_by_pool():  # there is nothing to isolate
+        if not self._running():  # there is nothing to isolate
             self.has_judged.set()
         for instance in self._pooled():
             self._has_pooled_instance.set()
@@ -113,7 +113,7 @@ class PoolWatch:
     def _pooled(self) -> list[_Pooled]:
         return [instance for instance in self._instances() if instance.situation.pool_name]
 
-    def _running_by_pool(self) -> dict[str, list[_Pooled]]:
+    def _running(self) -> dict[str, list[_Pooled]]:
         """Return the running guests by pool. Records count too, because libvirt may be down while its guests run."""
         found: dict[str, list[_Pooled]] = {}
         for instance in self._pooled():
@@ -124,9 +124,9 @@ class PoolWatch:
 
     async def _probe_regularly(self) -> None:
         for round_number in itertools.count():
-            self._keyless &= self._running_by_pool().keys()
+            self._keyless &= self._running().keys()
             await asyncio.gather(
-                *(self._probe_pool(name, guests, round_number) for name, guests in self._running_by_pool().items())
+                *(self._probe_pool(name, guests, round_number) for name, guests in self._running().items())
             )
             self._update_isolation()
             self.has_judged.set()
@@ -192,7 +192,7 @@ class PoolWatch:
     def _update_isolation(self) -> None:
         """Report the pools that have been silent for long, and decide which pools are isolated."""
         now_ms = self._around.clock.monotonic_ms()
-        running = self._running_by_pool()
+        running = self._running()
         self._last_gateway_contact_ms = self._gateway_heard_ms() or self._last_gateway_contact_ms
         self._answered_ms = {name: at_ms for name, at_ms in self._answered_ms.items() if name in running}
         silent_ms = {name: now_ms - at_ms for name, at_ms in self._answered_ms.items()}
@@ -222,7 +222,7 @@ class PoolWatch:
     async def _save_firmware_regularly(self) -> None:
         while True:
             await asyncio.sleep(_PROBE_S)
-            for instance in (guest for guests in self._running_by_pool().values() for guest in guests):
+            for instance in (guest for guests in self._running().values() for guest in guests):
                 try:
                     await instance.pool.save_firmware()
                 except Exception as error:  # noqa: BLE001 - it is tried again
