@@ -124,7 +124,7 @@ async def change_private_network(
         if changes_subnets := bool(request.add_range or request.remove_range):
             # The members' specs change below, and the locks for that must be taken before the network's lock.
             await subnet_routes.lock_hosts(transaction, network)
-        if request.range is not None:  # an empty text removes the range
+        if request.range is not None:  # an empty text removes all subnets
             network = await private_networks.set_range(context, transaction, network, ip_range, set_by=caller.name)
         settings = request.model_dump(include=_SETTINGS)
         changed = await private_networks.configure(context, transaction, network, **settings, set_by=caller.name)

@@ -72,12 +72,13 @@ class RequestMetricsMiddleware:
             raise
 
     def _record(self, scope: Scope, *, status: int, seconds: float) -> None:
-        route = self._template(scope)
+        route = self._route_template(scope)
         self._metrics.requests.labels(route, int(status)).inc()
-        if b"wait_ms=" not in scope["query_string"]:
+        is_long_poll = b"wait_ms=" in scope["query_string"]
+        if not is_long_poll:
             self._metrics.seconds.labels(route).observe(seconds)
 
-    def _template(self, scope: Scope) -> str:
+    def _route_template(self, scope: Scope) -> str:
         prefix, path, routes = "", scope["path"], self._routes
         if openstack.is_openstack_request(scope):
             prefix, path, routes = openstack.PREFIX, path.rstrip("/"), openstack.routes(scope)

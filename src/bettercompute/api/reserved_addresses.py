@@ -42,7 +42,7 @@ async def list_reserved_addresses(
     limit: Limit = PAGE_ROWS,
 ) -> Page[ReservedAddressShape]:
     """List reserved addresses, the oldest first."""
-    if (scope := narrowed(caller, owner)) is None:
+    if (scope := narrowed(caller, owner)) is None:  # the caller may not see that owner
         return Page(items=[], next=None)
     page = await stored.page(context.database, owner=scope.owner, after=after or "", page_size=limit)
     return Page(items=list(map(_shape, page)), next=next_cursor(page, limit, lambda last: last.reservation_id))
@@ -53,8 +53,10 @@ async def add_reserved_address(
     request: ReservedAddressRequest, context: Context, caller: callers.OperatorOrSelfService, once: Once
 ) -> ReservedAddressShape:
     """Reserve an IP address of a private network."""
-    requester, labelled = asker_of(context, caller), TitleAndLabels(title=request.title, labels=request.labels)
-    owner, fields = owner_named(caller, request.owner), request.model_dump(include={"address", "firewalls"})
+    requester = asker_of(context, caller)
+    labelled = TitleAndLabels(title=request.title, labels=request.labels)
+    owner = owner_named(caller, request.owner)
+    fields = request.model_dump(include={"address", "firewalls"})
 
     async def work(transaction: Transaction) -> ReservedAddressShape:
         network = await private_networks.find(transaction, request.network.lower(), owner=owner)
@@ -68,7 +70,8 @@ async def get_reserved_address(
     reservation_id: _Id, context: Context, caller: callers.ViewerOrCustomer
 ) -> ReservedAddressShape:
     """Show a reserved address."""
-    return _shape(await reserved_addresses.find(context.database, reservation_id, owner=owner_named(caller, None)))
+    owner = owner_named(caller, None)  # a customer finds only its own, and staff find any
+    return _shape(await reserved_addresses.find(context.database, reservation_id, owner=owner))
 
 
 @router.patch("/{reservation_id}")
@@ -80,7 +83,8 @@ async def change_reserved_address(
     once: Once,
 ) -> ReservedAddressShape:
     """Change the firewalls, the title or the labels of a reserved address."""
-    requester, change = asker_of(context, caller), LabelChange(**request.model_dump(exclude={"firewalls"}))
+    requester = asker_of(context, caller)
+    change = LabelChange(**request.model_dump(exclude={"firewalls"}))
 
     async def work(transaction: Transaction) -> ReservedAddressShape:
         found = await reserved_addresses.find(transaction, reservation_id, owner=owner_named(caller, None))

@@ -48,12 +48,13 @@ async def list_reverse_names(
     limit: Limit = PAGE_ROWS,
 ) -> Page[ReverseNameShape]:
     """List the public addresses that are in use, with their names. Of IPv6: the guest's own, and those with a name."""
-    last, database = _cursor(after), context.database
-    if (scope := narrowed(caller, owner)) is None:
+    database = context.database
+    cursor = _parse_cursor(after)
+    if (scope := narrowed(caller, owner)) is None:  # the caller may not see that owner
         return Page(items=[], next=None)
     if instance_id is None:
         # Fetch one extra prefix, because the first one may have no addresses left after the cursor.
-        prefixes = await stored.prefixes(database, owner=scope.owner, first=last.network, page_size=limit + 1)
+        prefixes = await stored.prefixes(database, owner=scope.owner, first=cursor.network, page_size=limit + 1)
     else:
         spec = (await lookup.find(database, instance_id, scope)).entry
         # The prefixes of the instance's own addresses, and those of its floating addresses.
@@ -61,12 +62,11 @@ async def list_reverse_names(
         # A deleted instance's spec still lists its former addresses.
         prefixes = [] if spec.state == messages.INSTANCE_STATE_DELETED else leases
     records = await reverse_dns.records_of(database, prefixes, owner=scope.owner)
-    page = [
-        record for record in records if (record.address.version, int(record.address)) > (last.version, int(last.ip))
-    ][:limit]
+    cursor_key = (cursor.version, int(cursor.ip))  # IPv4 sorts before IPv6
+    page = [record for record in records if (record.address.version, int(record.address)) > cursor_key][:limit]
     # `held` is the prefix that contains the address, with the instance or floating address that has it.
-    cursor = next_cursor(page, limit, lambda last: f"{last.address}/{last.held.prefix.prefixlen}")
-    return Page(items=list(map(_shape, page)), next=cursor)
+    next_after = next_cursor(page, limit, lambda last: f"{last.address}/{last.held.prefix.prefixlen}")
+    return Page(items=list(map(_shape, page)), next=next_after)
 
 
 @router.get("/reverse-dns/{address}")
@@ -80,12 +80,11 @@ async def set_reverse_name(
     address: _Address, request: ReverseNameRequest, context: Context, caller: callers.OperatorOrCustomer
 ) -> ReverseNameShape:
     """Give a public address a name, which lasts until the address is released. The name is not looked up."""
-    requester, parsed, name = asker_of(context, caller), parse_address(address), request.name
-    return _shape(
-        await context.database.retrying(
-            lambda transaction: reverse_dns.set_name(requester, transaction, parsed, name, owner=caller.owner)
-        )
+    requester, parsed = asker_of(context, caller), parse_address(address)
+    record = await context.database.retrying(
+        lambda transaction: reverse_dns.set_name(requester, transaction, parsed, request.name, owner=caller.owner)
     )
+    return _shape(record)
 
 
 @router.delete("/reverse-dns/{address}", status_code=204)
@@ -104,9 +103,10 @@ async def list_reverse_zones(
     context: Context, _: callers.AnyViewer, after: _After = None, limit: Limit = PAGE_ROWS
 ) -> Page[ReverseZoneShape]:
     """List the reverse zones that cover the public networks most closely."""
-    last, zones = _cursor(after).network, await reverse_dns.zones(context.database)
-    page = [zone for zone in zones if (zone.block.version, zone.block) > (last.version, last)][:limit]
-    items = [ReverseZoneShape(zone=zone.name, prefix=str(zone.block), networks=zones[zone]) for zone in page]
+    cursor = _parse_cursor(after).network
+    networks_by_zone = await reverse_dns.zones(context.database)
+    page = [zone for zone in networks_by_zone if (zone.block.version, zone.block) > (cursor.version, cursor)][:limit]
+    items = [ReverseZoneShape(zone=zone.name, prefix=str(zone.block), networks=networks_by_zone[zone]) for zone in page]
     return Page(items=items, next=next_cursor(items, limit, lambda last: last.prefix))
 
 
@@ -127,7 +127,7 @@ async def get_reverse_zone_file(
     return ReverseZoneFileShape(zone=parsed.name, serial=file.serial, records=file.records, text=file.text)
 
 
-def _cursor(after: str | None) -> IPv4Interface | IPv6Interface:
+def _parse_cursor(after: str | None) -> IPv4Interface | IPv6Interface:
     """Return the last address of the previous page, with the length of its prefix."""
     # Drop an IPv6 zone id, such as `%eth0`.
     try:

@@ -63,7 +63,8 @@ async def begin(
     idempotency_key: Annotated[IdempotencyKey | None, Header()] = None,
 ) -> RolloutShape:
     """Start a rollout. The control plane drives it from then on."""
-    if [request.kind, request.sections, request.version or None].count(None) != 2:
+    changes_named = sum(change is not None for change in (request.kind, request.sections, request.version or None))
+    if changes_named != 1:
         raise refuse(
             Reason.BAD_REQUEST,
             "name what to do: a command by `kind`, `sections` of the spec, or a `version` of bcd; one of the three",
@@ -80,7 +81,7 @@ async def begin(
         RolloutRequest(
             kind=request.kind or "",
             payload=request.payload,
-            spec=None if request.sections is None else _sections(request.sections),
+            spec=None if request.sections is None else _spec_of_sections(request.sections),
             parts=tuple(request.sections or ()),
             version=request.version or "",
             targets=Targets(
@@ -106,6 +107,7 @@ async def begin(
             follow=request.follow,
             skip_occupied=request.skip_occupied,
             drain=request.drain,
+            # The drained instances may go to any host within the caller's label scope.
             drain_selector=drains.selector_within("", label_scopes.requirements(caller)) if request.drain else "",
         ),
     )
@@ -117,7 +119,7 @@ async def begin(
     return shape
 
 
-def _sections(sections: dict[str, Any]) -> messages.NodeSpec:
+def _spec_of_sections(sections: dict[str, Any]) -> messages.NodeSpec:
     removed = [name for name, section in sections.items() if section is None]
     if removed:
         raise refuse(
@@ -139,9 +141,8 @@ async def list_rollouts(
     if caller.owner is not None:
         return Page(items=[], next=None)  # a cursor in `next` would reveal a rollout's id
     if following:
-        page = [
-            rollout for rollout in await followers.list_open(context.database) if rollout.rollout_id < (after or NEWEST)
-        ][:limit]
+        open_followers = await followers.list_open(context.database)
+        page = [rollout for rollout in open_followers if rollout.rollout_id < (after or NEWEST)][:limit]
     else:
         page = await rollouts.page(context.database, before=after or NEWEST, page_size=limit)
     visible = await label_scopes.rollouts_within(context.database, caller, page)
@@ -203,7 +204,9 @@ async def list_nodes(
         state=None if state is None else state.lower(),
         since=since,
     )
-    return Page(items=[_node(node, rollout) for node in page], next=next_cursor(page, limit, lambda last: last.subject))
+    return Page(
+        items=[_node_shape(node, rollout) for node in page], next=next_cursor(page, limit, lambda last: last.subject)
+    )
 
 
 @router.post("/{rollout_id}/pause")
@@ -267,7 +270,8 @@ async def read(context: ApiContext, rollout_id: str) -> RolloutShape:
     counts = await rollouts.counts(context.database, rollout_ids=[rollout_id])
     may_have_offline = counts[rollout_id].get("waiting") and found.state in OPEN
     offline_count = await rollouts.count_away(context.database, rollout_id=rollout_id) if may_have_offline else 0
-    shape = (await _shapes(context, [found], {rollout_id: {**counts[rollout_id], "away": offline_count}}))[rollout_id]
+    counts_with_offline = {rollout_id: {**counts[rollout_id], "away": offline_count}}
+    shape = (await _shapes(context, [found], counts_with_offline))[rollout_id]
     progress = await rollouts.progress(context.database, rollout_id=rollout_id)
     shape.failures_left = found.failures_max - progress.failed
     # Until the canary nodes have been picked, all of them are still to run.
@@ -296,7 +300,9 @@ async def _shapes(
 def _shape(
     rollout: StoredRollout, counts: dict[str, int], batch: approvers.ApprovalBatch | None, threshold: int
 ) -> RolloutShape:
-    is_waiting = rollout.state == RolloutState.RUNNING and services.approval_in(batch, rollout) == approvers.WAITING
+    awaits_approval = (
+        rollout.state == RolloutState.RUNNING and services.approval_in(batch, rollout) == approvers.WAITING
+    )
     # `away` is not a state: it counts the waiting nodes that are offline.
     total = sum(count for state, count in counts.items() if state != "away")
     if rollout.state == RolloutState.CANCELLED and counts.get("waiting"):  # the controller is still cancelling nodes
@@ -327,7 +333,7 @@ def _shape(
         timeout_ms=rollout.timeout_ms,
         not_before=rfc3339(rollout.not_before_ms),
         not_after=rfc3339(snapshot_of(rollout).not_after_ms),
-        approvals_required=threshold if is_waiting else 0,
+        approvals_required=threshold if awaits_approval else 0,
         why=rollout.why,
         created_by=rollout.created_by,
         created_at=rfc3339(rollout.created_at_ms),
@@ -355,7 +361,8 @@ def snapshot_of(rollout: StoredRollout) -> RolloutSnapshot:
     )
 
 
-def _node(node: NodeOfRollout, rollout: StoredRollout) -> RolloutNode:
+def _node_shape(node: NodeOfRollout, rollout: StoredRollout) -> RolloutNode:
+    # The controller cancels the waiting nodes of a cancelled rollout only later. Show them as cancelled already.
     if node.state == WorkflowState.WAITING and rollout.state == RolloutState.CANCELLED:
         node = replace(node, state=WorkflowState.CANCELLED, reason=rollout.reason, message=rollout.message)
     reason, message = node.reason, node.message

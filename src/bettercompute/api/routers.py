@@ -38,7 +38,7 @@ async def list_routers(
     limit: Limit = PAGE_ROWS,
 ) -> Page[RouterShape]:
     """List routers, the oldest first."""
-    if (scope := narrowed(caller, owner)) is None:
+    if (scope := narrowed(caller, owner)) is None:  # the caller may not see that owner
         return Page(items=[], next=None)
     page = await stored.page(context.database, owner=scope.owner, after=after or "", page_size=limit)
     return Page(items=list(map(_shape, page)), next=next_cursor(page, limit, lambda last: last.router_id))
@@ -52,10 +52,8 @@ async def add_router(
     if request.name:
         check_name(request.name, what="a router")
     fields = request.model_dump(include={"name", "network", "nat"})
-    labelled, owner = (
-        TitleAndLabels(title=request.title, labels=request.labels),
-        owner_for(caller, request.owner or None),
-    )
+    labelled = TitleAndLabels(title=request.title, labels=request.labels)
+    owner = owner_for(caller, request.owner or None)
 
     async def work(transaction: Transaction) -> RouterShape:
         return _shape(await routers.add(asker_of(context, caller), transaction, labelled, owner=owner, **fields))
@@ -82,10 +80,11 @@ async def change_router(
 ) -> RouterShape:
     """Attach or detach a router, switch its NAT, or change its title and labels. No guest is restarted."""
     # A customer at its spending limit may only detach the router, which it must do before it can delete it.
-    if caller.suspended and request.model_dump(exclude_defaults=True, exclude={"subnet"}) != {"network": ""}:
+    if caller.suspended and not _only_detaches(request):
         raise refuse_suspended(caller)
     fields = request.model_dump(include={"network", "subnet", "nat"})
-    requester, change = asker_of(context, caller), LabelChange(**request.model_dump(exclude=set(fields)))
+    requester = asker_of(context, caller)
+    change = LabelChange(**request.model_dump(exclude=set(fields)))
 
     async def work(transaction: Transaction) -> RouterShape:
         found = await routers.find(transaction, name, owner=owner_named(caller, owner))
@@ -102,6 +101,10 @@ async def remove_router(
     found = await routers.find(context.database, name, owner=owner_named(caller, owner))
     async with context.database.transaction() as transaction:
         await routers.remove(asker_of(context, caller), transaction, found)
+
+
+def _only_detaches(request: RouterChangeRequest) -> bool:
+    return request.model_dump(exclude_defaults=True, exclude={"subnet"}) == {"network": ""}
 
 
 def _shape(found: stored.Router) -> RouterShape:

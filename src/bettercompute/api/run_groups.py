@@ -149,8 +149,9 @@ class ResultDigests:
             self._by_run.popitem(last=False)
         new = [result for result in results if result.command_id not in known]
         totals = accumulate(result.result_bytes for result in new)
-        if taken := [result.command_id for result, total in zip(new, totals, strict=True) if total <= HASHED_BYTES_MAX]:
-            known |= await run_groups.result_digests(queries, command_ids=taken)
+        to_hash = [result.command_id for result, total in zip(new, totals, strict=True) if total <= HASHED_BYTES_MAX]
+        if to_hash:
+            known |= await run_groups.result_digests(queries, command_ids=to_hash)
         return known
 
 
@@ -169,10 +170,12 @@ async def get_groups(
         program=program_of(outline.kind, outline.payload, login=caller.login),
         first_nodes=list(outline.first_nodes),
         reasons=[
-            ReasonGroup(**_counted(group).model_dump(), reason=group.reason, message=group.message)
+            ReasonGroup(**_group_shape(group).model_dump(), reason=group.reason, message=group.message)
             for group in await _by_reason(context.database, batch_id, outline)
         ],
-        outputs=[OutputGroup(**_counted(group).model_dump(), command_id=group.command_id) for group in outputs[:limit]],
+        outputs=[
+            OutputGroup(**_group_shape(group).model_dump(), command_id=group.command_id) for group in outputs[:limit]
+        ],
         more_outputs=len(outputs[limit:]),
         not_compared=not_compared,
     )
@@ -215,7 +218,7 @@ async def _by_reason(queries: Queries, batch_id: str, outline: Outline) -> list[
         state, reason, message = cause
         name = f"reason-{hashlib.sha256(repr(cause).encode()).hexdigest()[:16]}"
         groups.append(_Group(state, node_ids, name, reason, message))
-    return _in_order(groups)
+    return _most_urgent_first(groups)
 
 
 async def _node_ids_by_cause(queries: Queries, batch_id: str, outline: Outline) -> dict[_Cause, list[str]]:
@@ -272,14 +275,15 @@ async def _by_output(
             name = f"output-{result.state}-{digest[:8].hex()}"
             groups[key] = _Group(_STATE_BY_COMMAND_STATE.get(state, state), [], name, command_id=result.command_id)
         groups[key].node_ids.append(result.node_id)
-    return _in_order(list(groups.values())), len(results) - sum(len(group.node_ids) for group in groups.values())
+    not_hashed = len(results) - sum(len(group.node_ids) for group in groups.values())
+    return _most_urgent_first(list(groups.values())), not_hashed
 
 
-def _in_order(groups: list[_Group]) -> list[_Group]:
+def _most_urgent_first(groups: list[_Group]) -> list[_Group]:
     return sorted(groups, key=lambda group: (_BY_URGENCY.index(group.state), -len(group.node_ids)))
 
 
-def _counted(group: _Group) -> NodeGroup:
+def _group_shape(group: _Group) -> NodeGroup:
     return NodeGroup(
         group=group.name,
         state=group.state,

@@ -86,16 +86,16 @@ async def download_output(
     reader: OutputReader = request.app.state.output_reader
     opened = await reader.open(command_id, stderr=stream == "stderr", partial=partial, caller=caller)
     requested_range = None if from_offset else _range_of(request.headers.get("range", ""), size_bytes=opened.size_bytes)
-    part = requested_range or range(from_offset, opened.size_bytes)
-    chunks = reader.read(opened, from_offset=part.start, to_offset=part.stop)
+    offsets = requested_range or range(from_offset, opened.size_bytes)
+    chunks = reader.read(opened, from_offset=offsets.start, to_offset=offsets.stop)
     headers = {
-        "content-length": str(len(part)),
+        "content-length": str(len(offsets)),
         "content-disposition": f'attachment; filename="{opened.command.node_id}.{stream}"',
         "x-content-type-options": "nosniff",
         "cache-control": "no-store",
     }
     if requested_range:
-        headers["content-range"] = f"bytes {part.start}-{part.stop - 1}/{opened.size_bytes}"
+        headers["content-range"] = f"bytes {offsets.start}-{offsets.stop - 1}/{opened.size_bytes}"
     # Read the first chunk before sending the status, so that most failures can still get an error response.
     return _Download(await anext(chunks, b""), chunks, headers=headers)
 
@@ -104,4 +104,5 @@ def _range_of(header: str, *, size_bytes: int) -> range | None:
     """Return the offsets that a `Range` header names. None: the range is empty, or has an unsupported form."""
     if (found := _RANGE.fullmatch(header)) is None:
         return None
-    return range(int(found[1]), min(size_bytes, int(found[2] or size_bytes) + 1)) or None
+    first, last = int(found[1]), int(found[2] or size_bytes)  # both are inclusive
+    return range(first, min(size_bytes, last + 1)) or None

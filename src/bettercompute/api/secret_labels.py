@@ -24,12 +24,12 @@ async def check_labels(queries: Queries, caller: Principal, labels: Mapping[str,
     if not labels or not caller.login or caller.role is Role.ADMIN:
         return
     current = await approvers.current(queries)
-    if current is None or not current.approvers.keys:
+    if current is None or not current.approvers.keys:  # approvals are off
         return
     if (found := await secrets.limited_to_any(queries, labels=labels)) is not None:
-        name, key = found
+        secret_name, key = found
         raise refuse(
             Reason.ACCESS_DENIED,
-            f"the label {key}={labels[key]} gives nodes the secret {name}, which the token {caller.name} could then "
-            "read: set it with an administrator's token, or with one whose login is `none`",
+            f"the label {key}={labels[key]} gives nodes the secret {secret_name}, which the token {caller.name} could "
+            "then read: set it with an administrator's token, or with one whose login is `none`",
         )

@@ -93,7 +93,7 @@ async def put(name: _Name, request: SecretRequest, context: Context, caller: cal
         value = base64.b64decode(request.value, validate=True)
     except binascii.Error, ValueError:
         raise refuse(Reason.BAD_REQUEST, "value is not base64: encode the secret's bytes") from None
-    await _store(context).put(context, name=name, value=value, labels=request.labels, set_by=caller.name)
+    await _secret_store(context).put(context, name=name, value=value, labels=request.labels, set_by=caller.name)
     stored = await secrets.get(context.database, name=name)
     if stored is None:
         raise refuse(Reason.NOT_FOUND, f"secret {name} was deleted meanwhile")
@@ -103,18 +103,19 @@ async def put(name: _Name, request: SecretRequest, context: Context, caller: cal
 @router.delete("/{name}", status_code=204)
 async def delete(name: _Name, context: Context, caller: callers.Admin) -> None:
     """Delete a secret."""
-    await _store(context).delete(context, name=name, deleted_by=caller.name)
+    await _secret_store(context).delete(context, name=name, deleted_by=caller.name)
 
 
 @router.post("/reseal")
 async def reseal(context: Context, caller: callers.Admin) -> ResealedShape:
     """Seal every secret under the first key of `secrets.key`. It may be repeated."""
-    return ResealedShape(resealed=await _store(context).reseal(context, asked_by=caller.name))
+    return ResealedShape(resealed=await _secret_store(context).reseal(context, asked_by=caller.name))
 
 
 async def _shapes(context: ApiContext, found: Iterable[StoredSecret]) -> list[SecretShape]:
-    # By secret reference: the name of the backup storage that uses this secret as its login.
-    logins = {store.authorization: store.name for store in await stores.every(context.database, configured=None)}
+    # A backup storage names the secret that is its login by a reference, such as `secret://NAME`.
+    backup_stores = await stores.every(context.database, configured=None)
+    store_name_by_reference = {store.authorization: store.name for store in backup_stores}
     return [
         SecretShape(
             name=secret.name,
@@ -122,13 +123,13 @@ async def _shapes(context: ApiContext, found: Iterable[StoredSecret]) -> list[Se
             created_at=rfc3339(secret.created_at_ms),
             updated_at=rfc3339(secret.updated_at_ms),
             updated_by=secret.updated_by,
-            login_of=logins.get(STORED_SCHEME + secret.name),
+            login_of=store_name_by_reference.get(STORED_SCHEME + secret.name),
         )
         for secret in found
     ]
 
 
-def _store(context: ApiContext) -> SecretStore:
+def _secret_store(context: ApiContext) -> SecretStore:
     if context.secrets is None:
         raise refuse(Reason.UNAVAILABLE, "this process stores no secrets: ask one that `better-compute serve` runs")
     return context.secrets

@@ -131,9 +131,8 @@ def body_of(route: Any) -> type[BaseModel] | None:
     """Return the model of a route's body."""
     field = getattr(route, "body_field", None)
     annotation = None if field is None else field.field_info.annotation
-    return next(
-        (candidate for candidate in (annotation, *get_args(annotation)) if hasattr(candidate, "model_fields")), None
-    )
+    candidates = (annotation, *get_args(annotation))  # an optional body is annotated `Model | None`
+    return next((candidate for candidate in candidates if hasattr(candidate, "model_fields")), None)
 
 
 async def check(request: HTTPConnection) -> None:

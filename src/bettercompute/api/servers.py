@@ -41,15 +41,14 @@ async def list_servers(
     owner: Annotated[Text | None, Query(description="Only this customer's.")] = None,
 ) -> Page[ServerShape]:
     """List the machines that are handed over, by name. A customer sees its own."""
-    if (scope := narrowed(caller, owner)) is None:
+    if (scope := narrowed(caller, owner)) is None:  # the caller may not see that owner
         return Page(items=[], next=None)
     page = await intervals.rentals(context.database, owner=scope.owner, after=after or "", page_size=limit)
-    found = {
-        (machine.name, machine.tenant): machine
-        for machine in await machines.summaries(context.database, names=[rental.name for rental in page])
-    }
+    summaries = await machines.summaries(context.database, names=[rental.name for rental in page])
+    # A rental is shown only while its machine still has that customer (`tenant`).
+    rented = {(machine.name, machine.tenant): machine for machine in summaries}
     items = [
-        _shape(found[rental.name, rental.owner], rental) for rental in page if (rental.name, rental.owner) in found
+        _shape(rented[rental.name, rental.owner], rental) for rental in page if (rental.name, rental.owner) in rented
     ]
     return Page(items=items, next=next_cursor(page, limit, lambda last: last.name))
 
@@ -65,7 +64,7 @@ async def power_server(
     name: MachineName, request: ServerPowerRequest, context: Context, caller: callers.AdminOrSelfService, once: Once
 ) -> ServerRequestShape:
     """Read or switch a server's power. `cycle` restarts it."""
-    return await _ask(context, caller, once, name, request.action)
+    return await _send_bmc_command(context, caller, once, name, request.action)
 
 
 # Among staff, only an admin may read a serial console.
@@ -74,7 +73,7 @@ async def open_server_console(
     name: MachineName, context: Context, caller: callers.AdminOrSelfService, once: Once
 ) -> ServerRequestShape:
     """Read a server's serial console for 10 minutes. While the caller's last request runs, it gets that one again."""
-    return await _ask(context, caller, once, name, servers.CONSOLE)
+    return await _send_bmc_command(context, caller, once, name, servers.CONSOLE)
 
 
 @router.get("/{name}/requests/{request_id}")
@@ -86,7 +85,7 @@ async def get_server_request(
     from_offset: Annotated[int, Query(ge=0, le=MAX_BIGINT, description="The previous answer's `next_offset`.")] = 0,
 ) -> ServerRequestShape:
     """Show how far a request has got, and what a console has shown."""
-    await servers.find(context.database, name, owner=caller.owner)
+    await servers.find(context.database, name, owner=caller.owner)  # refuses another customer's server
     command = await servers.command(context.database, request_id, asked_by=caller.name)
     if command.state is CommandState.SUCCEEDED:
         # Store the reported power state now, so that the customer's next read does not depend on the controller.
@@ -109,7 +108,9 @@ async def get_server_request(
     )
 
 
-async def _ask(context: ApiContext, caller: Principal, once: Once, name: str, action: str) -> ServerRequestShape:
+async def _send_bmc_command(
+    context: ApiContext, caller: Principal, once: Once, name: str, action: str
+) -> ServerRequestShape:
     async def work(transaction: Transaction) -> ServerRequestShape:
         command_id = await servers.ask(
             context, transaction, name, action, owner=caller.owner, asked_by=caller.name, secrets=context.secrets

@@ -66,6 +66,9 @@ async def get_me(
     """Return what the caller's own token may do, and until when."""
     # `caller.owner` is the name of the customer whose token this is. It is None for the provider's staff and for shops.
     customer = await customers.find(context.database, caller.owner) if caller.owner else None
+    display_name = caller.name
+    if caller.owner is not None:
+        display_name = customer_tokens.display_name(caller.name, owner=caller.owner, person=caller.person)
     return MeShape(
         name=caller.name,
         role=caller.role.name.lower(),
@@ -75,14 +78,13 @@ async def get_me(
         expires_at=rfc3339(caller.expires_at_ms),
         node_link=context.node_link if caller.is_staff else "",
         owner=caller.owner,
+        # `customers.find` ignores case, so it may have found the account of another owner.
         owner_title=customer.title if customer and customer.name == caller.owner else "",
         self_service=caller.self_service,
         suspended=caller.suspended,
         may_delete=caller.may_delete,
         person=caller.person,
-        display_name=caller.name
-        if caller.owner is None
-        else customer_tokens.display_name(caller.name, owner=caller.owner, person=caller.person),
+        display_name=display_name,
         customer_prefix=caller.customer_prefix,
         openstack=context.openstack_region is not None,
         portal_token_days=context.portal_token_days,

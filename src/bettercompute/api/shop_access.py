@@ -102,7 +102,8 @@ def grant_for(request: HTTPConnection) -> Grant:
 
 async def check_shop_request(request: HTTPConnection, *, customer_prefix: str) -> None:
     """Refuse what a shop may not send. Fields with default values pass, because clients send those."""
-    grant, scope = grant_for(request), Scope(owner_prefix=customer_prefix)
+    grant = grant_for(request)
+    scope = Scope(owner_prefix=customer_prefix)
     customer_in_path = request.path_params.get(grant.customer_in)
     if customer_in_path is not None and not scope.has_owner(customer_in_path):
         raise refuse_customer(customer_in_path, customer_prefix)

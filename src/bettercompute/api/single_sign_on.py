@@ -144,6 +144,7 @@ async def sign_in_device(
 
 
 def _flows(context: ApiContext, response: Response) -> SingleSignOn:
+    """Return the sign-in flows, and mark the response as not cacheable, because it will hold secrets."""
     if context.single_sign_on is None:
         raise refuse(
             Reason.NOT_FOUND,

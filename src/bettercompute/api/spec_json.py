@@ -71,8 +71,8 @@ def read_section(name: str, value: object) -> messages.NodeSpec:
         raise _invalid_spec(f"{name} is {shown(value)}: it takes an object")
     descriptor = messages.NodeSpec.DESCRIPTOR.fields_by_name[name].message_type
     assert descriptor is not None
-    value = with_quantities(descriptor, value)
-    _check(descriptor, value, path=name)
+    value = with_quantities(descriptor, value)  # turns texts such as `10m` or `2GiB` into numbers
+    _check_fields(descriptor, value, path=name)
     spec = messages.NodeSpec()
     getattr(spec, name).SetInParent()
     try:
@@ -101,39 +101,40 @@ def _invalid_spec(why: str) -> Refused:
     return refuse(Reason.BAD_REQUEST, f"spec: {why}")
 
 
-def _check(descriptor: Descriptor, value: Mapping[str, Any], *, path: str) -> None:
+def _check_fields(descriptor: Descriptor, value: Mapping[str, Any], *, path: str) -> None:
     """Check recursively, and raise at the first unknown name or value of the wrong type."""
     # The section `site` is an `Any`, which must hold a `SiteSpec`.
     if descriptor.full_name == "google.protobuf.Any":
         if value.get("@type") != SITE_TYPE:
             raise _invalid_spec(f'{path}["@type"] is {shown(value.get("@type"))}: it must be {SITE_TYPE}')
         rest = {name: item for name, item in value.items() if name != "@type"}
-        _check(messages.site.SiteSpec.DESCRIPTOR, rest, path=path)
+        _check_fields(messages.site.SiteSpec.DESCRIPTOR, rest, path=path)
         return
     for name, item in value.items():
         field = descriptor.fields_by_name.get(name)
-        child = f"{path}.{ascii(name[:40])[1:-1]}"
+        field_path = f"{path}.{ascii(name[:40])[1:-1]}"
         if field is None:
             raise _invalid_spec(
-                f"{child}: there is no such field; the fields of {path} are: "
+                f"{field_path}: there is no such field; the fields of {path} are: "
                 f"{list_with_suggestion(name, descriptor.fields_by_name)}"
             )
         if item is None:
             continue
-        items = item if field.is_repeated and isinstance(item, list) else [item]
-        if field.is_repeated and not isinstance(item, list):
-            raise _invalid_spec(f"{child} is {shown(item)}: it takes {describe_accepted_values(field)}")
-        for index, element in enumerate(items):
-            element_path = f"{child}[{index}]" if field.is_repeated else child
-            _check_one(field, element, path=element_path)
+        if not field.is_repeated:
+            _check_value(field, item, path=field_path)
+        elif isinstance(item, list):
+            for index, element in enumerate(item):
+                _check_value(field, element, path=f"{field_path}[{index}]")
+        else:
+            raise _invalid_spec(f"{field_path} is {shown(item)}: it takes {describe_accepted_values(field)}")
 
 
-def _check_one(field: FieldDescriptor, value: object, *, path: str) -> None:
+def _check_value(field: FieldDescriptor, value: object, *, path: str) -> None:
     inner = field.message_type
     if inner is not None:
         if not isinstance(value, Mapping):
             raise _invalid_spec(f"{path} is {shown(value)}: it takes an object of {', '.join(inner.fields_by_name)}")
-        _check(inner, value, path=path)
+        _check_fields(inner, value, path=path)
         return
     # Parse this value alone into a throwaway message, so that an error can name its exact path.
     scratch_message = GetMessageClass(cast("Descriptor", field.containing_type))()

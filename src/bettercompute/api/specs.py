@@ -208,7 +208,7 @@ async def history(
     limit: Limit = PAGE_ROWS,
 ) -> History:
     """List the generations that are kept, newest first."""
-    await _newest(context, node_id)
+    await _newest(context, node_id)  # refuses an unknown node
     page = await specs.history(context.database, node_id=node_id, before=before, page_size=limit)
     return History(
         items=[
@@ -238,21 +238,18 @@ async def set_spec(
 ) -> SetAnswer:
     """Set the whole spec of a node. The section `access` stays as it is unless it is named; null removes it."""
     spec = read_spec(request.spec)
+    hosted_sections = await _hosted_sections(context, await _newest(context, node_id))
     # An unrelated change, such as setting huge pages, must not lift a node's access restrictions, drop its VMs or
     # stop the network boots that it serves. So these sections are preserved unless the request names them.
-    preserved_sections = {
-        "access",
-        "site",
-        *await _hosted_sections(context, await _newest(context, node_id)),
-    } - request.spec.keys()
+    preserved_sections = {"access", "site", *hosted_sections} - request.spec.keys()
 
     def edit(current: messages.NodeSpec) -> messages.NodeSpec:
-        return with_sections(
-            spec, {field.name: current for field, _ in current.ListFields() if field.name in preserved_sections}
-        )
+        # `with_sections` copies each named section from the whole spec that its name maps to.
+        sources = {field.name: current for field, _ in current.ListFields() if field.name in preserved_sections}
+        return with_sections(spec, sources)
 
     parts = [name for name in SECTIONS if name not in preserved_sections]
-    return await _set(context, node_id, request, edit=edit, parts=parts, caller=caller)
+    return await _edit_spec(context, node_id, request, edit=edit, parts=parts, caller=caller)
 
 
 @router.patch("")
@@ -264,12 +261,12 @@ async def change_spec(
 ) -> SetAnswer:
     """Set the named sections of a node's spec, or units such as `host.telemetry`. The others stay as they are."""
     parts = read_parts(request.sections)
-    return await _set(
+    return await _edit_spec(
         context, node_id, request, edit=lambda current: with_sections(current, parts), parts=list(parts), caller=caller
     )
 
 
-async def _set(
+async def _edit_spec(
     context: ApiContext,
     node_id: str,
     request: SetRequest | ChangeRequest,
@@ -317,7 +314,8 @@ async def _newest(context: ApiContext, node_id: str) -> NewestSpec:
 async def _hosted_sections(context: ApiContext, newest: NewestSpec) -> list[str]:
     # `specs.hosts` returns the node if it is enabled for instances or still has some.
     hosted = list(HOSTED_SECTIONS) if await specs.hosts(context.database, node_ids=[newest.node_id]) else []
-    return [*hosted, "site"] if messages.DesiredStateBody.FromString(newest.body).full.HasField("site") else hosted
+    has_site_section = messages.DesiredStateBody.FromString(newest.body).full.HasField("site")
+    return [*hosted, "site"] if has_site_section else hosted
 
 
 def _shape(newest: NewestSpec, *, hosted_sections: list[str]) -> SpecShape:
@@ -336,7 +334,7 @@ def _shape(newest: NewestSpec, *, hosted_sections: list[str]) -> SpecShape:
         observed_generation=generations.observed_generation,
         applied_generation=generations.applied_generation,
         state=_state(newest, report),
-        sections=[_section(state) for state in report.sections],
+        sections=[_section_shape(state) for state in report.sections],
         reported_at=rfc3339(newest.reported_at_ms),
         set_generation=newest.set_generation,
         hosted_sections=hosted_sections,
@@ -361,7 +359,7 @@ def _state(newest: NewestSpec, report: messages.StatusReport) -> str:
     return "parked" if any(state.convergence in stuck for state in sections) else "converging"
 
 
-def _section(state: messages.SectionState) -> SectionStateShape:
+def _section_shape(state: messages.SectionState) -> SectionStateShape:
     return SectionStateShape(
         section=state.section,
         field_number=state.field_number,

@@ -82,19 +82,17 @@ async def remove_spread_group(
 
 async def _shapes(queries: Queries, groups: Sequence[SpreadGroup], caller: Principal) -> list[SpreadGroupShape]:
     found = await stored.members(queries, [group.group_id for group in groups])
-    member_count_by_group_and_host, members = (
-        Counter((member.group_id, member.node_id) for member in found),
-        defaultdict(list),
-    )
+    member_count_by_group_and_host = Counter((member.group_id, member.node_id) for member in found)
+    members_by_group: defaultdict[str, list[SpreadMemberShape]] = defaultdict(list)
     for member in found:
         shares_host = member_count_by_group_and_host[member.group_id, member.node_id] > 1
         node_id = member.node_id if caller.is_staff else None
-        members[member.group_id].append(
+        members_by_group[member.group_id].append(
             SpreadMemberShape(
                 instance_id=member.instance_id, name=member.name, shares_host=shares_host, node_id=node_id
             )
         )
-    return [_shape(group, members[group.group_id]) for group in groups]
+    return [_shape(group, members_by_group[group.group_id]) for group in groups]
 
 
 def _shape(group: SpreadGroup, members: list[SpreadMemberShape]) -> SpreadGroupShape:

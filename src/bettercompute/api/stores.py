@@ -42,7 +42,8 @@ async def list_stores(
     limit: Limit = PAGE_ROWS,
 ) -> Page[StoreShape]:
     """List backup storage by name."""
-    page = [shape for name, shape in (await _shapes(context, context.database)).items() if name > (after or "")][:limit]
+    shapes = await _shapes_by_name(context, context.database)
+    page = [shape for name, shape in shapes.items() if name > (after or "")][:limit]
     return Page(items=page, next=next_cursor(page, limit, lambda last: last.name))
 
 
@@ -66,7 +67,7 @@ async def add_store(request: StoreRequest, context: Context, caller: callers.Adm
         await stores.save(context, transaction, store, is_new=True, asked_by=caller.name)
         if request.default:
             await stores.make_default(context, transaction, store.name, asked_by=caller.name)
-        return (await _shapes(context, transaction))[store.name].model_copy(update={"warnings": warnings})
+        return (await _shapes_by_name(context, transaction))[store.name].model_copy(update={"warnings": warnings})
 
     return await once(StoreShape, work)
 
@@ -75,7 +76,7 @@ async def add_store(request: StoreRequest, context: Context, caller: callers.Adm
 async def get_store(name: _Name, context: Context, _: callers.Viewer) -> StoreShape:
     """Show backup storage, and what it holds."""
     await chains.store_named(context, context.database, name)  # refuses an unknown name
-    return (await _shapes(context, context.database))[name]
+    return (await _shapes_by_name(context, context.database))[name]
 
 
 @router.patch("/{name}")
@@ -102,7 +103,7 @@ async def change_store(
             await stores.save(context, transaction, store, is_new=False, asked_by=caller.name)
         if request.default:
             await stores.make_default(context, transaction, name, asked_by=caller.name)
-        return (await _shapes(context, transaction))[name].model_copy(update={"warnings": warnings})
+        return (await _shapes_by_name(context, transaction))[name].model_copy(update={"warnings": warnings})
 
     return await once(StoreShape, work)
 
@@ -119,7 +120,8 @@ async def scan_store(
     name: _Name, context: Context, caller: callers.Admin, request: ScanRequest | None = None
 ) -> ScanShape:
     """Adopt backups that the database has forgotten, and mark those that are gone. A page may be repeated."""
-    body, store = request or ScanRequest(), await chains.store_named(context, context.database, name)
+    body = request or ScanRequest()
+    store = await chains.store_named(context, context.database, name)
     if context.secrets is None:
         raise Unavailable("this api process stores no secrets, which the keys of backups are: use another")
     findings = await scan.scan(
@@ -128,8 +130,9 @@ async def scan_store(
     return ScanShape(**asdict(findings))
 
 
-async def _shapes(context: ApiContext, queries: Queries) -> dict[str, StoreShape]:
-    found, contents = await stored.every(queries, configured=context.backup_store), await stored.contents(queries)
+async def _shapes_by_name(context: ApiContext, queries: Queries) -> dict[str, StoreShape]:
+    found = await stored.every(queries, configured=context.backup_store)
+    contents = await stored.contents(queries)
     copies = await image_copies.list_all(queries)
     return {
         store.name: StoreShape(

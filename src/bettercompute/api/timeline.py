@@ -50,7 +50,7 @@ router = APIRouter(prefix="/v1/nodes", tags=["nodes"])
 
 
 class _Cursor(NamedTuple):
-    """How far each source has been read."""
+    """How far each source has been read. The fields are named after the values of `Source`."""
 
     event: str = outbox.NEWEST
     command: str = commands.NEWEST
@@ -81,7 +81,7 @@ async def list_timeline(
 ) -> Page[TimelineEntry]:
     """List the events, commands and audit entries of a node, the newest first."""
     database = context.database
-    cursor = _Cursor() if after is None else _parse(after)
+    cursor = _Cursor() if after is None else _parse_cursor(after)
     if await nodes.get(database, node_id=node_id) is None:
         raise await no_node(database, [node_id])
     events = await outbox.of_node(database, node_id=node_id, before=cursor.event, page_size=limit)
@@ -89,19 +89,15 @@ async def list_timeline(
     audit_entries = await audit.list_page(database, target=f"node/{node_id}", before=cursor.audit, page_size=limit)
     reported = await node_events.page(database, node_id=node_id, before=cursor.node, page_size=limit)
     # Merge instead of sorting: each source must keep its order, or its cursor could skip an entry with a wrong time.
-    merged = list(
-        islice(
-            merge(
-                map(_event, events),
-                (_command(command, caller) for command in node_commands),
-                (_audit_entry(entry, caller) for entry in audit_entries),
-                map(_reported, reported),
-                key=lambda item: item.at_ms,
-                reverse=True,
-            ),
-            limit,
-        )
+    newest_first = merge(
+        map(_event_entry, events),
+        (_command_entry(command, caller) for command in node_commands),
+        (_audit_entry(entry, caller) for entry in audit_entries),
+        map(_node_event_entry, reported),
+        key=lambda item: item.at_ms,
+        reverse=True,
     )
+    merged = list(islice(newest_first, limit))
     more_commands = commands.may_have_next(node_commands, page_size=limit)
     positions = [item.position for item in merged]
     if more_commands and node_commands[-1].command_id in positions:
@@ -112,7 +108,7 @@ async def list_timeline(
     has_next_page = len(merged) == limit or more_commands
     return Page(
         items=[item.entry for item in merged if not _is_covered_elsewhere(item.entry)],
-        next=_format(cursor._replace(**last_position_by_source)) if merged and has_next_page else None,
+        next=_format_cursor(cursor._replace(**last_position_by_source)) if merged and has_next_page else None,
     )
 
 
@@ -122,12 +118,12 @@ def _is_covered_elsewhere(entry: TimelineEntry) -> bool:
     return entry.source == "audit" and entry.type in COVERED_BY_EVENTS
 
 
-def _event(event: PublishedEvent) -> _PositionedEntry:
+def _event_entry(event: PublishedEvent) -> _PositionedEntry:
     text = describe_event({"type": event.type, "node_id": event.node_id, "payload": event.payload})
     return _positioned(event.created_at_ms, "event", event.id, type=event.type, text=text, details=dict(event.payload))
 
 
-def _command(command: Command, caller: Principal) -> _PositionedEntry:
+def _command_entry(command: Command, caller: Principal) -> _PositionedEntry:
     program = program_of(command.kind, command.payload, login=caller.login)
     state = command.state.name.lower()
     why = f" ({command.reason})" if command.reason not in {"", state} else ""
@@ -153,7 +149,7 @@ def _audit_entry(entry: Entry, caller: Principal) -> _PositionedEntry:
     )
 
 
-def _reported(event: NodeEvent) -> _PositionedEntry:
+def _node_event_entry(event: NodeEvent) -> _PositionedEntry:
     payload = json.loads(event.payload_json or b"{}")
     fields = describe_fields(payload)
     text = event.type + (f" ({fields})" if fields else "")
@@ -164,15 +160,15 @@ def _positioned(at_ms: int, source: Source, position: Any, **fields: Any) -> _Po
     return _PositionedEntry(at_ms, source, position, TimelineEntry(at=rfc3339(at_ms), source=source, **fields))
 
 
-def _parse(text: str) -> _Cursor:
+def _parse_cursor(text: str) -> _Cursor:
     match = _CURSOR.fullmatch(text)
     if match is None or (match[4] and int(match[4]) > MAX_BIGINT):
         raise refuse(Reason.BAD_REQUEST, "after: invalid cursor; pass the previous page's `next`")
-    position = EventPosition(match[5], int(match[4])) if match[4] else node_events.NEWEST
+    position = EventPosition(journal_id=match[5], seq=int(match[4])) if match[4] else node_events.NEWEST
     event, command, audit_id = (last_id or outbox.NEWEST for last_id in match.groups()[:3])
     return _Cursor(event=event, command=command, audit=audit_id, node=position)
 
 
-def _format(cursor: _Cursor) -> str:
-    ids = "~".join("" if text == outbox.NEWEST else text for text in cursor[:3])
+def _format_cursor(cursor: _Cursor) -> str:
+    ids = "~".join("" if text == outbox.NEWEST else text for text in (cursor.event, cursor.command, cursor.audit))
     return f"{ids}~" if cursor.node == node_events.NEWEST else f"{ids}~{cursor.node.seq}:{cursor.node.journal_id}"
