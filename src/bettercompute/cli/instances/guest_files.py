@@ -20,9 +20,9 @@ from bettercompute.vms.guest import ssh_keys
 
 __all__: list[str] = []
 
-_GZIP: Final = b"\x1f\x8b"
+_GZIP_MAGIC: Final = b"\x1f\x8b"
 # The first lines that cloud-init acts on. It ignores any other user data without a word.
-_CLOUD_INIT: Final = re.compile(
+_CLOUD_INIT_HEADER: Final = re.compile(
     r"\s*(#!|#cloud-|#include|#part-handler|## *template: *jinja|content-type:|mime-version:|from )", re.IGNORECASE
 )
 # Matches `version: 1` or `version: 2` outside a comment, in YAML or JSON.
@@ -51,7 +51,7 @@ def read_user_data(value: str | None) -> str | None:
         raise typer.BadParameter("--user-data takes the name of a file, not its text; - reads standard input")
     try:
         data = read_bytes(value)
-        if not data.startswith(_GZIP):
+        if not data.startswith(_GZIP_MAGIC):
             data = _user_data_text(files.decode(data)).encode()
     except ValueError as error:
         raise typer.BadParameter(f"--user-data {value}: {error}") from None
@@ -59,7 +59,8 @@ def read_user_data(value: str | None) -> str | None:
 
 
 def _user_data_text(text: str) -> str:
-    if not _CLOUD_INIT.match(text):
+    """Return the text to send. Refuse or warn of the mistakes for which cloud-init would ignore it."""
+    if not _CLOUD_INIT_HEADER.match(text):
         # Refuse a header that is nearly right: it is not on the first line, or has a space after the `#`.
         if re.search(r"^(# ?cloud-config\s*$|#!/)", text[:200], re.MULTILINE):
             raise ValueError(
@@ -120,7 +121,8 @@ def read_bytes(name: str) -> bytes:
             data = sys.stdin.buffer.read(files.TEXT_BYTES_MAX + 1)
         else:
             # A shell does not expand the tilde in `--ssh-key=~/key.pub`.
-            with (path := path.expanduser()).open("rb") as file:
+            path = path.expanduser()
+            with path.open("rb") as file:
                 data = file.read(files.TEXT_BYTES_MAX + 1)
     except FileNotFoundError, RuntimeError:  # the second is for an unknown ~user
         raise ValueError(files.missing(path)) from None

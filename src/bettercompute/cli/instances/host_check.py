@@ -95,7 +95,8 @@ def check(
     )
     commands = list(wait_for_batch(client, batch, quiet=True))
     results = [_result_of(command) for command in commands]
-    results = [_with_full_check(api, result, full_options) for result in results] if full else results
+    if full:
+        results = [_with_full_check(api, result, full_options) for result in results]
     if json:
         output.print_json_lines(results)
     else:
@@ -121,6 +122,7 @@ def check(
         names = [result["node_id"] for result in results]
         recording.write(record, client, check="capacity check", commands=commands, verdicts=results, names=names)
     if not all(result["ok"] for result in results):
+        # A full check that has found no fault is also not `ok` if it has left a step untried.
         has_failed = not full or any(result["outcome"] == findings.FAILED for result in results)
         raise typer.Exit(output.EXIT_FAILED if has_failed else EXIT_INCOMPLETE)
 
@@ -148,13 +150,15 @@ def _with_full_check(api: str | None, result: Mapping[str, Any], full_options: M
     ]
     check_options = full_check.FullCheckOptions(**full_options)
     full_findings = full_check.run(api, result["node_id"], check_options, faults=quick_problems)
-    relevant = [finding for finding in (*quick_problems, *full_findings) if not check_options.allows_skipping(finding)]
+    combined = [*quick_problems, *full_findings]
+    # `ok` decides the exit code, and ignores the steps that `--skip` names. `outcome` and `summary` count them.
+    relevant = [finding for finding in combined if not check_options.allows_skipping(finding)]
     return {
         **result,
         "ok": result["ok"] and findings.outcome_of(relevant) == findings.OK,
         "checks": [*result["checks"], *full_findings],
-        "outcome": findings.outcome_of([*quick_problems, *full_findings]) if result["ok"] else findings.FAILED,
-        "summary": findings.summary([*quick_problems, *full_findings]),
+        "outcome": findings.outcome_of(combined) if result["ok"] else findings.FAILED,
+        "summary": findings.summary(combined),
         "not_tried": [finding for finding in relevant if finding["outcome"] == findings.SKIPPED],
     }
 

@@ -100,7 +100,8 @@ def add(client: ApiClient, build: Build, *, existing: Image | None, replace: boo
     if is_same_location and build.source is None:
         return _publish(client, build, {}, only_sha256=existing["sha256"])
     # If every field of the source matches, including the published hash, the file need not be downloaded again.
-    if is_same_location and build.source and build.source.items() <= (existing.get("source") or {}).items():
+    is_same_source = build.source and build.source.items() <= (existing.get("source") or {}).items()
+    if is_same_location and is_same_source:
         known = ImageFile(sha256=existing["sha256"], format=existing["format"], disk_bytes=existing["disk_bytes"])
         url = existing["url"] if build.copy else build.location
         return _register(client, build, known, {"url": url, "firmware": build.firmware or existing["firmware"]})
@@ -120,7 +121,7 @@ def _warn_of_losses(before: Image, image: Image, build: Build) -> None:
 
 
 def _outgrown_plans(client: ApiClient, before: Image, *, disk_bytes: int | None) -> str:
-    """Name the plans on sale that had room for an image, and have none for its new build. Empty: there are none."""
+    """Return a sentence naming the plans whose disk fits the old build but not the new one. Empty: there are none."""
     if not (disk_bytes and before["disk_bytes"]) or disk_bytes <= before["disk_bytes"]:
         return ""
     plans = client.pages("/v1/plans")
@@ -177,9 +178,11 @@ def _publish(
 ) -> Image:
     """Read the file, copy it if wanted, and register it. `conditions` say which image it may replace.
 
-    With `only_sha256`, a file with another hash is refused before it is copied. So is one that outgrows a plan in which
-    the `refreshed` image is sold, because a refresh runs unattended. That needs a copy: without one, the old build is
-    gone from its URL.
+    Two checks refuse a file before it is copied to backup storage:
+
+    - Its hash is not `only_sha256`, if that is given.
+    - It is too large for a plan that the `refreshed` image fits. A refresh runs unattended, so the old build stays.
+      An image without a copy cannot keep its old build, because the publisher has replaced the file at its URL.
     """
     expected = ExpectedProperties(name=build.name, format=build.format, checksums=build.checksums)
     if not build.copy:
@@ -195,8 +198,8 @@ def _publish(
             raise refuse(Reason.BAD_REQUEST, problem, fix=fix)
         # `add --replace` uploads even a file that is already stored, to repair a damaged copy. A refresh, which is
         # the only caller with `if_sha256`, does not.
-        again = bool(conditions.get("replace")) and "if_sha256" not in conditions
-        url = image_upload.upload(client, file, name=build.name, sha256=found.sha256, again=again)
+        even_if_stored = bool(conditions.get("replace")) and "if_sha256" not in conditions
+        url = image_upload.upload(client, file, name=build.name, sha256=found.sha256, again=even_if_stored)
     return _register(client, build, found, {"url": url, **conditions})
 
 
@@ -206,11 +209,13 @@ def _read_for_hosts(build: Build, expected: ExpectedProperties) -> ImageFile:
         check_file_name(build.location, may_be_iso=build.format in ("", "iso"))
     # If the user has given both the format and the SHA-256, only the header is checked. Even that may fail, because the
     # URL may be reachable only from hosts.
-    if build.format and [checksum.algorithm for checksum in build.checksums] == ["sha256"] and build.source is None:
+    has_only_sha256 = [checksum.algorithm for checksum in build.checksums] == ["sha256"]
+    if build.format and has_only_sha256 and build.source is None:
         sha256 = build.checksums[0].hex
-        if isinstance(found := image_file.check_image_header(build.location, expected, sha256=sha256), ImageFile):
-            return found
-        output.note(f"warning: the file was not read ({found}): create a VM from it before a customer does")
+        file_or_error = image_file.check_image_header(build.location, expected, sha256=sha256)
+        if isinstance(file_or_error, ImageFile):
+            return file_or_error
+        output.note(f"warning: the file was not read ({file_or_error}): create a VM from it before a customer does")
         return ImageFile(sha256=sha256, format=build.format)
     try:
         return image_file.inspect_remote_image(build.location, expected)
@@ -221,22 +226,23 @@ def _read_for_hosts(build: Build, expected: ExpectedProperties) -> ImageFile:
 
 
 def _register(client: ApiClient, build: Build, file: ImageFile, extra_fields: Mapping[str, Any]) -> Image:
-    # The field `os` is set only for Windows, whose default firmware is UEFI.
+    """Create or replace the image in the API, and warn if it may not boot."""
+    default_firmware = "uefi" if build.fields.get("os") else "bios"  # `os` is set only for Windows
     # `only_firmware` is None if both BIOS and UEFI boot the file, or if that is not known.
     request = {
         "name": build.name,
         "sha256": file.sha256,
         "format": file.format,
         "disk_bytes": file.disk_bytes,
-        "firmware": build.firmware or file.only_firmware or ("uefi" if build.fields.get("os") else "bios"),
+        "firmware": build.firmware or file.only_firmware or default_firmware,
         "source": build.source,
         **build.fields,
         **extra_fields,
     }
-    # An older API refuses the fields that it does not know, so defaults are left out.
-    # The following fields are sent even if empty, because an empty value clears the replaced image's value.
-    removable = ("title", "default_user", "os", "licences")
-    body = {name: value for name, value in request.items() if value or name in removable}
+    # An older API refuses the fields that it does not know, so empty ones are left out. The exceptions are those in
+    # which an empty value clears the replaced image's value.
+    clearable = ("title", "default_user", "os", "licences")
+    body = {name: value for name, value in request.items() if value or name in clearable}
     image: Image = client.post("/v1/images", body)
     if image.get("was_rolled_back"):
         undo = f"refresh --back {build.name}" if image["previous_sha256"] else f"remove {build.name}"

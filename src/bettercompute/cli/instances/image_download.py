@@ -60,8 +60,10 @@ def published_checksum(checksums: str, *, image: str) -> Checksum:
     if len(data) > _CHECKSUMS_BYTES_MAX:
         limit = format_size(_CHECKSUMS_BYTES_MAX)
         raise _refuse(f"the checksum file is larger than {limit}, the limit: give a file such as SHA256SUMS")
-    path, folder = _path_in(image), _path_in(checksums).rpartition("/")[0]
-    return find_checksum(data, path.rpartition("/")[2], relative_path=path.removeprefix(f"{folder}/"))
+    image_path = _path_in(image)
+    file_name = image_path.rpartition("/")[2]
+    checksums_folder = _path_in(checksums).rpartition("/")[0]
+    return find_checksum(data, file_name, relative_path=image_path.removeprefix(f"{checksums_folder}/"))
 
 
 def _path_in(location: str) -> str:
@@ -105,8 +107,8 @@ def client_and_path_for_url(url: str, *, silence_s_max: float = IDLE_TIMEOUT_S) 
 def build_download_error(error: HttpError, url: str, *, server: str = "") -> BetterComputeError:
     """Return the error for a request that got no complete response. `server` is a prefix for the host's name."""
     server += urlsplit(url).netloc
-    if why := https.explain(error, cure="name its CA's file in SSL_CERT_FILE"):
-        return _refuse(f"{server}: {why}")
+    if tls_problem := https.explain(error, cure="name its CA's file in SSL_CERT_FILE"):
+        return _refuse(f"{server}: {tls_problem}")
     return Unavailable(f"the connection to {server} failed: {error}")
 
 

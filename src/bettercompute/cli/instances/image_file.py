@@ -39,7 +39,7 @@ FILE_BYTES_MAX: Final = 1 << 40
 # How much of a file's start is kept in memory. In a qcow2 from `qemu-img convert`, this includes the partition table.
 _START_BYTES: Final = 8 << 20
 # The idle timeout for reading only a header. It is short, because a server meant only for hosts may drop our packets.
-_PEEK_SILENCE_S_MAX: Final = 10.0
+_HEADER_IDLE_TIMEOUT_S: Final = 10.0
 # Space to leave free: the temporary folder may share its disk with the control plane's database.
 _KEPT_FREE_BYTES: Final = 256 << 20
 _RAMDISK: Final = "ramdisk"
@@ -74,19 +74,19 @@ def inspect_remote_image(url: str, expected: ExpectedProperties) -> ImageFile:
     """Read a file that hosts will download themselves. Nothing is written to disk."""
     scan = _Scan(expected, bytes_max=FILE_BYTES_MAX)
     with open_url(url, plain_http=PlainHttp.AS_GIVEN) as response:
-        scan.consume(_body(response), label="reading", total_bytes=response.length)
+        scan.consume(_body_chunks(response), label="reading", total_bytes=response.length)
     return scan.result(_reader(scan.start))
 
 
 def check_image_header(url: str, expected: ExpectedProperties, *, sha256: str) -> ImageFile | str:
     """Check only the start of a file whose hash and format are known. If it cannot be fetched, return why."""
     try:
-        with open_url(url, plain_http=PlainHttp.AS_GIVEN, silence_s_max=_PEEK_SILENCE_S_MAX) as response:
+        with open_url(url, plain_http=PlainHttp.AS_GIVEN, silence_s_max=_HEADER_IDLE_TIMEOUT_S) as response:
             file_bytes = response.length
             start = response.read(_START_BYTES)
     except (Refused, Unavailable) as error:
         return error.message
-    if file_bytes is None and len(start) < _START_BYTES:
+    if file_bytes is None and len(start) < _START_BYTES:  # the server has stated no size, but the whole file was read
         file_bytes = len(start)
     return _describe(_reader(start), expected, file_bytes=file_bytes, sha256=sha256)
 
@@ -105,14 +105,14 @@ def fetch_image(location: str, expected: ExpectedProperties) -> Iterator[tuple[I
             # `AS_GIVEN` forbids a redirect from HTTPS to HTTP. With a checksum, such a redirect is safe.
             plain_http = PlainHttp.ANYWHERE if expected.checksums else PlainHttp.AS_GIVEN
             with open_url(location, plain_http=plain_http) as body:
-                scan.consume(_saved(_body(body), file), label="downloading", total_bytes=body.length)
+                scan.consume(_saving_to(_body_chunks(body), file), label="downloading", total_bytes=body.length)
         else:
             file = files.enter_context(Path(location).open("rb", buffering=0))
             chunks: Iterable[bytes] = _chunks(file)
             is_in_place = file.seekable()
             if not is_in_place:  # a pipe can be read only once
                 file = files.enter_context(_temporary_file())
-                chunks = _saved(chunks, file)
+                chunks = _saving_to(chunks, file)
             scan.consume(chunks, label="reading", total_bytes=_size_of(file) if is_in_place else None)
         # Unpack only after the hash check, so that no decompressor sees unverified bytes.
         if unpack := unpacker_for(scan.start):
@@ -120,7 +120,7 @@ def fetch_image(location: str, expected: ExpectedProperties) -> Iterator[tuple[I
             compressed, file = file, files.enter_context(_temporary_file())
             scan = _Scan(ExpectedProperties(name=expected.name, format=expected.format), bytes_max=MAX_IMAGE_COPY_BYTES)
             with closing(compressed), closing(unpack(compressed)) as unpacked:
-                scan.consume(_saved(unpacked, file), label="unpacking", total_bytes=None)
+                scan.consume(_saving_to(unpacked, file), label="unpacking", total_bytes=None)
         yield scan.result(lambda offset, length: os.pread(file.fileno(), length, offset)), file
 
 
@@ -137,10 +137,10 @@ class _Scan:
             name: hashlib.new(name) for name in ("sha256", *(checksum.algorithm for checksum in expected.checksums))
         }
 
-    def consume(self, pieces: Iterable[bytes], *, label: str, total_bytes: int | None) -> None:
+    def consume(self, chunks: Iterable[bytes], *, label: str, total_bytes: int | None) -> None:
         """Read the whole file, and compare its hashes."""
         with progress(f"{label} {self._expected.name}", total_bytes) as advance:
-            for chunk in pieces:
+            for chunk in chunks:
                 completes_header = self._file_bytes < HEADER_BYTES <= self._file_bytes + len(chunk)
                 self._file_bytes += len(chunk)
                 self.start += chunk[: _START_BYTES - len(self.start)]
@@ -148,7 +148,7 @@ class _Scan:
                     raise _refuse(f"the image is larger than {format_size(self._bytes_max)}, the limit: shrink it")
                 # Refuse a bad header early. A compressed file's header is checked when it is unpacked.
                 if completes_header and not (self._may_be_compressed and unpacker_for(self.start)):
-                    _header(self.start, self._expected, file_bytes=total_bytes)
+                    _check_header(self.start, self._expected, file_bytes=total_bytes)
                 for digest in self._digests.values():
                     digest.update(chunk)
                 advance(len(chunk))
@@ -171,7 +171,7 @@ def _reader(start: bytes) -> Read:
 
 
 def _describe(read_file: Read, expected: ExpectedProperties, *, file_bytes: int | None, sha256: str) -> ImageFile:
-    header = _header(read_file(0, HEADER_BYTES), expected, file_bytes=file_bytes)
+    header = _check_header(read_file(0, HEADER_BYTES), expected, file_bytes=file_bytes)
     if isinstance(header, str):
         firmware = iso_files.detect_required_firmware(read_file) if header == iso_files.FORMAT else None
         return ImageFile(sha256=sha256, format=header, only_firmware=firmware)
@@ -184,15 +184,15 @@ def _describe(read_file: Read, expected: ExpectedProperties, *, file_bytes: int 
     )
 
 
-def _header(start: bytes, expected: ExpectedProperties, *, file_bytes: int | None) -> Header | str:
-    """Return a disk image's header, or only the format of an ISO file or the ramdisk."""
+def _check_header(start: bytes, expected: ExpectedProperties, *, file_bytes: int | None) -> Header | str:
+    """Refuse a bad file. Return a disk image's header, or only the format's name for an ISO file or the ramdisk."""
     _check_no_web_page(start)
     is_tar = start.startswith(b"ustar", 257)
     if expected.format == _RAMDISK and not is_tar:
         raise _refuse("the file is no tar archive: serve what packaging/build-ramdisk has made, without compressing it")
     if is_tar and (expected.format or expected.name) == _RAMDISK:
         return _RAMDISK
-    known_bytes = sys.maxsize if file_bytes is None else file_bytes
+    known_bytes = sys.maxsize if file_bytes is None else file_bytes  # a file of unknown size never counts as truncated
     # A qcow2 file with small clusters that contains an ISO image can have the ISO signature at its usual offset.
     is_iso = not expected.format and iso_files.is_iso(start) and not start.startswith(QCOW2_MAGIC)
     if is_iso or expected.format == iso_files.FORMAT:
@@ -211,7 +211,7 @@ def _chunks(file: IO[bytes] | http.client.HTTPResponse) -> Iterator[bytes]:
         yield chunk
 
 
-def _body(response: http.client.HTTPResponse) -> Iterator[bytes]:
+def _body_chunks(response: http.client.HTTPResponse) -> Iterator[bytes]:
     announced = response.length
     yield from _chunks(response)
     # `length` counts down as the body is read, so any remainder was never received.
@@ -239,7 +239,7 @@ def _temporary_file() -> IO[bytes]:
         raise _no_temporary_file(error.strerror) from None
 
 
-def _saved(chunks: Iterable[bytes], file: IO[bytes]) -> Iterator[bytes]:
+def _saving_to(chunks: Iterable[bytes], file: IO[bytes]) -> Iterator[bytes]:
     """Yield each chunk, and write it to a sparse file once the caller has checked it and requests the next."""
     for chunk in chunks:
         yield chunk

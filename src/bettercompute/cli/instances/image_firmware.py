@@ -32,7 +32,7 @@ def detect_required_firmware(read: Read, header: Header) -> Literal["bios", "uef
     if table is None or not table.partitions:
         return None
     has_efi_partition = any(partition.efi_system for partition in table.partitions)
-    if has_efi_partition == table.has_boot_code:
+    if has_efi_partition == table.has_boot_code:  # it has what both UEFI and a BIOS need, or neither
         return None
     return "uefi" if has_efi_partition else "bios"
 
@@ -49,7 +49,8 @@ def _start_of_qcow2(read: Read) -> bytes:
     l1_table_offset = number(40)
     incompatible_features = number(72) if version == 3 else 0
     entry_bytes = 16 if incompatible_features & _EXTENDED_L2 else 8
-    cluster_bytes, clusters = 1 << cluster_bits, []
+    cluster_bytes = 1 << cluster_bits
+    clusters = []
     for index in range(max(1, MIB // cluster_bytes)):
         # An L1 entry points to an L2 table, which fills one cluster. An L2 entry points to a cluster of data.
         l1_index, l2_index = divmod(index, cluster_bytes // entry_bytes)
@@ -65,10 +66,11 @@ def _cluster(read: Read, entry: int, cluster_bits: int) -> bytes:
         offset = entry & _OFFSET_MASK
         return read(offset, 1 << cluster_bits) if offset and not entry & _READS_AS_ZEROS else b""
     # The low bits are the offset of the packed data. The bits above them, up to the flags, count its further sectors.
-    offset_bits = 70 - cluster_bits
+    offset_bits = 62 - (cluster_bits - 8)  # `x` in the specification's "Compressed Clusters Descriptor"
     without_flags = entry % _COMPRESSED
     more_sectors, offset = divmod(without_flags, 1 << offset_bits)
     packed = read(offset, (1 + more_sectors) * _SECTOR_BYTES)
+    # qcow2 packs a cluster with zstd, or with deflate without a header, which zlib selects by a negative window size.
     decompressor = zstd.ZstdDecompressor() if packed.startswith(_ZSTD_MAGIC) else zlib.decompressobj(-15)
     try:
         return decompressor.decompress(packed, 1 << cluster_bits)

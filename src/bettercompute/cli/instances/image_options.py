@@ -80,7 +80,7 @@ class AddOptions:
             # The user's own file may still get a title and other fields from the catalog entry of the same name.
             entry = catalog().get(name)
         else:
-            entry = _entry(name).on_mirror(self.mirror) if self.mirror else _entry(name)
+            entry = _require_catalog_entry(name).on_mirror(self.mirror) if self.mirror else _require_catalog_entry(name)
             location, checksum_file = entry.url, checksum_file or entry.checksums_url
             # With a catalog name, a refresh takes its URLs from the catalog. It must not if the user has chosen others.
             catalog_name = "" if self.mirror or self.checksums else name
@@ -90,9 +90,9 @@ class AddOptions:
         if checksum_file:
             checksums.append(published_checksum(checksum_file, image=location))
             source = source_of(location, checksum_file, checksums[-1], catalog_name=catalog_name)
-        is_url_alone = self.url is not None and not (self.checksums or self.copy)
-        if is_url_alone:
-            entry = None  # it takes nothing from the catalog, whatever the name is
+        # A plain `--url`, without --checksums or --copy, takes no fields from the catalog entry of the same name.
+        if self.url is not None and not (self.checksums or self.copy):
+            entry = None
         catalog_fields = self._merged_catalog_fields(entry, existing) if entry else {}
         copy = self.copy
         if copy is None:
@@ -113,7 +113,8 @@ class AddOptions:
         """Return the request fields from a catalog entry, with some values of the existing image taking precedence."""
         fields = _catalog_fields(entry)
         # The existing title is kept. So is the default user, if the file does not come from the catalog.
-        for key in ("title", "default_user") if self.url or self.file else ("title",):
+        kept_keys = ("title", "default_user") if self.url or self.file else ("title",)
+        for key in kept_keys:
             if key in fields and existing and existing.get(key):
                 fields[key] = existing[key]
         return fields
@@ -123,7 +124,7 @@ def _catalog_fields(entry: CatalogEntry) -> dict[str, Any]:
     return {"title": entry.title, "default_user": entry.default_user, "x86_level": entry.x86_level}
 
 
-def _entry(name: str) -> CatalogEntry:
+def _require_catalog_entry(name: str) -> CatalogEntry:
     if entry := catalog().get(name):
         return entry
     similar = "".join(f"try {match}, " for match in get_close_matches(name.lower(), catalog(), n=1))

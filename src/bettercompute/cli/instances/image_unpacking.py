@@ -83,7 +83,7 @@ def _zstd(file: IO[bytes]) -> Generator[bytes]:
         assert zstd.stdout is not None, "it was started with a pipe"
         while chunk := zstd.stdout.read(CHUNK_BYTES):
             yield chunk
-        if zstd.wait():
+        if zstd.wait() != 0:
             errors.seek(0)
             raise _damaged("zstd", errors.readline().decode(errors="replace").rpartition(": ")[2].strip())
 

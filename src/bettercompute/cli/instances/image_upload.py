@@ -45,15 +45,17 @@ def check_storage(client: ApiClient, *, is_local_file: bool) -> None:
 
 
 def upload(client: ApiClient, file: IO[bytes], *, name: str, sha256: str, again: bool) -> str:
-    """Upload a file, and return the URL to register for it. A file already stored is uploaded only with `again`."""
+    """Upload a file, and return the URL to register for it. `again` uploads it even if it is stored already."""
     size_bytes = file.seek(0, os.SEEK_END)
     session = client.post("/v1/image-uploads", {"sha256": sha256, "size_bytes": size_bytes, "again": again})
     if not session["complete"]:
-        path, sent_digest = path_of("image-uploads", session["upload_id"]), hashlib.sha256()
+        path = path_of("image-uploads", session["upload_id"])
+        sent_digest = hashlib.sha256()
         file.seek(0)
         with progress(f"uploading {name}", size_bytes) as advance:
             for number in range(session["parts"]):
-                sent_digest.update(part := file.read(session["part_bytes"]))
+                part = file.read(session["part_bytes"])
+                sent_digest.update(part)
                 _with_retries(partial(_put, client, f"{path}/parts/{number}", part))
                 advance(len(part))
         if sent_digest.hexdigest() != sha256:
@@ -65,7 +67,8 @@ def upload(client: ApiClient, file: IO[bytes], *, name: str, sha256: str, again:
 
 def _with_retries(request: Callable[[], _Answer]) -> _Answer:
     """Retry a step that needs the storage. Its API request must not retry too, or the attempts would multiply."""
-    return retry(request, islice(pauses(until_s=math.inf, first_s=0.5, longest_s=15), _RETRIES_MAX), quiet=True)
+    endless_backoff = pauses(until_s=math.inf, first_s=0.5, longest_s=15)
+    return retry(request, islice(endless_backoff, _RETRIES_MAX), quiet=True)
 
 
 def _put(client: ApiClient, path: str, part: bytes) -> None:
@@ -81,5 +84,5 @@ def _put(client: ApiClient, path: str, part: bytes) -> None:
         server.close()
     if not 200 <= status < 300 and status != _ALREADY_STORED:
         fault = fault_of("PUT", status, body)
-        # `passes` means that the fault is temporary, so the part is retried.
-        raise Unavailable(fault.message) if fault.passes else refuse(Reason.INVALID_CONFIG, fault.message)
+        is_temporary = fault.passes  # only `Unavailable` is retried
+        raise Unavailable(fault.message) if is_temporary else refuse(Reason.INVALID_CONFIG, fault.message)

@@ -48,8 +48,7 @@ _BACKUP_COLUMNS: Final[_Columns] = {
     "kind": "kind",
     "state": Column(name="state", state=True),
 }
-# How to describe a template, by its field `cloud_init`.
-_TEMPLATES: Final = {True: "with cloud-init", False: "without cloud-init"}
+_CLOUD_INIT_LABELS: Final = {True: "with cloud-init", False: "without cloud-init"}
 _OUTCOMES: Final = {
     "refreshed": "new build",
     "current": "up to date",
@@ -74,7 +73,10 @@ def list_catalog(json: Json = False, wide: Wide = False) -> None:
         return
     output.print_table(
         ["name", "title", "user", "cpu", Column(name="url", text=True)],
-        ([entry.name, entry.title, entry.default_user, _cpu(entry.x86_level), entry.url] for entry in entries),
+        (
+            [entry.name, entry.title, entry.default_user, _describe_cpu_level(entry.x86_level), entry.url]
+            for entry in entries
+        ),
         wide=wide,
         empty="",
     )
@@ -151,6 +153,7 @@ def add(
       better-compute images add win-2025 --file win.iso --os windows --licence windows
     """
     names = list(dict.fromkeys(name))
+    os_field = os and ("" if os.lower() == "other" else os.lower())  # the API's value for `other` is empty
     options = AddOptions(
         url=url and url.strip(),
         file=file,
@@ -162,7 +165,7 @@ def add(
         firmware=(firmware or "").lower(),
         fields=drop_unset_fields(
             {"owner": owner, "mdadm": mdadm, "title": title, "default_user": default_user, "x86_level": x86_level}
-            | {"os": os and ("" if os.lower() == "other" else os.lower()), "licences": _licences(licence)}
+            | {"os": os_field, "licences": _parse_licences(licence)}
         ),
     )
     options.check(names)
@@ -186,7 +189,7 @@ def add(
         raise typer.Exit(exit_code)
 
 
-def _licences(values: list[str] | None) -> list[str] | None:
+def _parse_licences(values: list[str] | None) -> list[str] | None:
     return [] if values == ["none"] else values or None
 
 
@@ -206,6 +209,7 @@ def _advise(client: ApiClient, image: Image, *, json: bool) -> None:
 
 
 def _warn_about(build: Build, *, has_checksum_file: bool) -> None:
+    """Warn if a refresh will not follow the image, or if hosts may fail to download it."""
     if has_checksum_file and build.source is None and is_url(build.location):
         output.note("warning: `images refresh` will skip it, because it follows only URLs without a query, and no path")
     if build.copy:
@@ -236,7 +240,7 @@ def _print_build(image: Image, outcome: str, *, json: bool) -> None:
     output.console.print(f"{image['name']}: {', '.join(filter(None, facts))}", markup=False)
 
 
-def _cpu(x86_level: int) -> str:
+def _describe_cpu_level(x86_level: int) -> str:
     return f"x86-64-v{x86_level}" if x86_level > 1 else "x86-64"
 
 
@@ -275,12 +279,12 @@ def publish(
     """
     client = ApiClient.from_environment(api)
     details = {"name": name, "owner": owner, "title": title, "default_user": default_user, "cloud_init": cloud_init}
-    settings = {"licences": _licences(licence), "from_customer": from_customer, "replace": replace}
+    settings = {"licences": _parse_licences(licence), "from_customer": from_customer, "replace": replace}
     image = client.post(path_of("images", backup, "publish"), drop_unset_fields(details | settings))
     if json:
         output.print_json(image)
     else:
-        facts = f"template for {image['owner'] or 'all customers'}, {_TEMPLATES[image['cloud_init']]}"
+        facts = f"template for {image['owner'] or 'all customers'}, {_CLOUD_INIT_LABELS[image['cloud_init']]}"
         output.console.print(f"{image['name']}: {facts}, disk {format_size(image['disk_bytes'])}", markup=False)
     _advise(client, image, json=json)
 
@@ -390,14 +394,15 @@ def list_images(
         empty = f"no backups: `better-compute instances backup {backup_of}` makes one"
         del columns["url"], columns["format"], columns["firmware"], columns["sha256"]
     columns, found = _with_backup_columns(columns, found)
-    first_columns: list[str] = []
+    # The columns added from here on come last in piped output, so that scripts' column numbers stay valid.
+    first_columns: list[str] = []  # those that a terminal shows first
     if backup_of is None and any(image.get("title") or is_in_backup_storage(image) for image in found):
-        # These columns come last in piped output, so that scripts' column numbers stay valid, but early on a terminal.
         columns |= {"title": "title", "copy": "copy"}
-        found = [image | {"title": image.get("title") or None, "copy": _copy(image)} for image in found]
+        found = [image | {"title": image.get("title") or None, "copy": _has_copy_cell(image)} for image in found]
         first_columns = ["name", "title", "copy"]
     elif any(image.get("title") for image in found):
-        columns, first_columns = columns | {"title": Column(name="title", text=True)}, ["name", "title"]
+        columns |= {"title": Column(name="title", text=True)}
+        first_columns = ["name", "title"]
     columns, found = _with_licence_columns(columns, found)
     if any(image["format"] == "iso" for image in found):
         first_columns = [*(first_columns or ["name"]), "format"]
@@ -438,10 +443,10 @@ def show(
             "labels": "\n".join(views.labels_of(image)),
             "os": image.get("os"),
             "licences": ", ".join(image.get("licences", ())),
-            "template": _TEMPLATES[image["cloud_init"]] if image.get("template") else None,
+            "template": _CLOUD_INIT_LABELS[image["cloud_init"]] if image.get("template") else None,
             "user": image.get("default_user"),
-            "cpu": _cpu(level) if (level := image.get("x86_level", 1)) > 1 else None,
-            "copy": _copy(image),
+            "cpu": _describe_cpu_level(level) if (level := image.get("x86_level", 1)) > 1 else None,
+            "copy": _has_copy_cell(image),
             "backup of": image.get("backup_of_name"),
             **{title: format_size(size) for title, size in sizes.items() if size},
             "added": dated(image["created_at"]),
@@ -452,7 +457,7 @@ def show(
     )
 
 
-def _copy(image: Image) -> str | None:
+def _has_copy_cell(image: Image) -> str | None:
     """Return whether an image has a copy in backup storage, as `yes` or `no`. None: that does not apply to it."""
     if image.get("backup_of") or image.get("template") or image["url"] is None:
         return None
@@ -484,10 +489,9 @@ def _kind_and_state(image: dict[str, Any]) -> dict[str, str]:
 def _backup_facts(backup: dict[str, Any] | None) -> dict[str, Any]:
     if backup is None:
         return {}
+    kind = "increment" if backup["incremental"] else ", because ".join(filter(None, ("whole", backup["why_whole"])))
     return {
-        "kind": "increment"
-        if backup["incremental"]
-        else ", because ".join(filter(None, ("whole", backup["why_whole"]))),
+        "kind": kind,
         "consistency": backup["consistency"],
         "encrypted": "yes" if backup["encrypted"] else "no",
         "store": backup["store"],
@@ -557,16 +561,17 @@ def remove(
 ) -> None:
     """Remove images, and delete backups and templates from their storage. Their instances are not affected."""
     client = ApiClient.from_environment(api)
-    if should_prompt(yes=yes) and (
-        found := [image_name for image_name in sorted(set(name)) if _is_backup_or_template(client, image_name)]
-    ):
-        confirm(f"This deletes {output.pluralize(len(found), 'backup')} from the backup storage: {', '.join(found)}")
+    if should_prompt(yes=yes):
+        backups = [image_name for image_name in sorted(set(name)) if _is_backup_or_template(client, image_name)]
+        if backups:
+            count = output.pluralize(len(backups), "backup")
+            confirm(f"This deletes {count} from the backup storage: {', '.join(backups)}")
     remove_each(client, "images", name, json=json)
 
 
 def _is_backup_or_template(client: ApiClient, name: str) -> bool:
     try:
         image = client.get(path_of("images", name))
-    except Refused:  # an older API only lists them
+    except Refused:  # an older API cannot return a single image, so search its list
         image = next((candidate for candidate in client.pages("/v1/images") if candidate["name"] == name), {})
     return bool(image.get("backup_of") or image.get("template"))

@@ -19,7 +19,7 @@ __all__: list[str] = []
 
 _Address = IPv4Interface | IPv6Interface
 # The warning for a guest that gets its address dynamically, by IP version.
-_DYNAMIC: Final = {
+_DYNAMIC_ADDRESS_WARNINGS: Final = {
     4: "it gets IPv4 by DHCP, and the instance has no IPv4 address: give all its addresses with --address",
     6: "it gets IPv6 by SLAAC or DHCPv6, which hosts do not serve: make that address static, and add it to --address",
 }
@@ -38,16 +38,18 @@ def single_addresses(ip_filter: Sequence[str]) -> list[str]:
 def lost_address_warnings(vm: SourceVm, kept: Sequence[str], in_guest: Mapping[str, Sequence[str]]) -> Iterator[str]:
     """Yield a warning for each lost address. `in_guest` has the guest's addresses, by where they were found."""
     kept_addresses = _usable(kept)
-    for origin, texts in {"its configuration": vm.addresses, "its IP filter": vm.allowed_addresses, **in_guest}.items():
+    by_origin = {"its configuration": vm.addresses, "its IP filter": vm.allowed_addresses, **in_guest}
+    for origin, texts in by_origin.items():
         if lost := [text for text in texts if _is_lost(text, kept_addresses)]:
             yield (
                 f"{origin} has {join_printable(lost)}, which the instance does not get: "
                 "give all its addresses with --address"
             )
-    if 4 in vm.dynamic_versions and {address.version for address in kept_addresses} == {6}:
-        yield _DYNAMIC[4]
+    keeps_only_ipv6 = {address.version for address in kept_addresses} == {6}
+    if 4 in vm.dynamic_versions and keeps_only_ipv6:
+        yield _DYNAMIC_ADDRESS_WARNINGS[4]
     if 6 in vm.dynamic_versions:
-        yield _DYNAMIC[6]
+        yield _DYNAMIC_ADDRESS_WARNINGS[6]
 
 
 def address_mismatch_refusals(kept: Sequence[str], in_guest: Mapping[str, Sequence[str]]) -> Iterator[str]:
@@ -80,10 +82,12 @@ def _usable(texts: Iterable[str]) -> list[_Address]:
 
 def _is_lost(text: str, kept: Sequence[_Address]) -> bool:
     """Return whether `kept` lacks an address. Other text, such as an alias in an IP filter, counts as lost."""
-    if _parse(text) is None:
+    address = _parse(text)
+    if address is None:
         return True
-    # A link-local or loopback address is not usable, and so is never lost.
-    return not all(any(_covers(kept_address, address) for kept_address in kept) for address in _usable([text]))
+    if not _usable([text]):  # a link-local or loopback address is never lost
+        return False
+    return not any(_covers(kept_address, address) for kept_address in kept)
 
 
 def _covers(kept_address: _Address, other: _Address) -> bool:

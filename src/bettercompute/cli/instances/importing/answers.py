@@ -17,7 +17,7 @@ from bettercompute.protocol.kinds import PROBE_KIND
 
 __all__: list[str] = []
 
-_PROBE_MS: Final = 60_000
+_PROBE_TIMEOUT_MS: Final = 60_000
 # The pause between probes grows to this, because the control plane stores each probe as a command.
 _PAUSE_S_MAX: Final = 5.0
 
@@ -29,11 +29,11 @@ def probe_addresses(client: ApiClient, instance: Mapping[str, Any]) -> dict[str,
     if capabilities.LABEL_PREFIX + capabilities.INSTANCE_PROBE not in labels:
         return {}
     request = {"kind": PROBE_KIND, "nodes": [node_id], "payload": {"allocation_id": instance["allocation_id"]}}
-    [sent] = client.post("/v1/commands", request | {"not_after_ms": _PROBE_MS})["commands"]
+    [sent] = client.post("/v1/commands", request | {"not_after_ms": _PROBE_TIMEOUT_MS})["commands"]
     command = poll_until(
         lambda: client.get(path_of("commands", sent["id"])),
         lambda latest: CommandState[latest["state"].upper()] in TERMINAL,
-        until_s=deadline(_PROBE_MS),
+        until_s=deadline(_PROBE_TIMEOUT_MS),
     )
     if command["state"] != "succeeded":
         why = command["message"] or f"the command {PROBE_KIND} is {command['state']}"

@@ -34,7 +34,7 @@ _IMAGE_SIGNATURES: Final = (b"QFI\xfb", b"KDMV", b"QED\0", b"# Disk DescriptorFi
 
 @dataclass(frozen=True, slots=True)
 class Archive:
-    """A `Source` that is always off. It cannot control the original VM that was backed up."""
+    """A backup as a `source.Source`. It is always off, and cannot control the original VM that was backed up."""
 
     folder: Path
 
@@ -43,12 +43,12 @@ class Archive:
         return f"the archive {self.folder.resolve()}"
 
     def reusable_name(self) -> str:
-        """Return no name, because only the operator puts another VM into a folder."""
+        """Return no name: a platform may hand a VMID or a name to another VM, but only the operator reuses a folder."""
         return ""
 
     def describe(self, choice: DiskChoice) -> SourceVm:
         """Return the configuration that was backed up."""
-        text = self._text(_CONFIG)
+        text = self._read_text(_CONFIG)
         if text is None:
             raise refuse_source(f"the folder has no {_CONFIG}", "give the folder that `vma extract` has written")
         for name in _MAPPED_NAME.findall(text):
@@ -57,10 +57,10 @@ class Archive:
                     f"{_CONFIG} maps a disk to {shown(name)}", "import only archives that vzdump has made"
                 )
         config = proxmox_config.parse(text)
-        # Builders of images, such as that of NixOS, leave the MAC address to `qmrestore --unique`.
+        # Image builders, such as that of NixOS, write an all-zero MAC address, which `qmrestore --unique` replaces.
         new_macs = {key: self._new_mac(key) for key in config if key.startswith("net") and _NO_MAC in config[key]}
         config |= {key: config[key].replace(_NO_MAC, mac) for key, mac in new_macs.items()}
-        firewall = proxmox_firewall.parse(self._text(_FIREWALL) or "")
+        firewall = proxmox_firewall.parse(self._read_text(_FIREWALL) or "")
         vm = proxmox_config.describe(config, choice, firewall=firewall)
         warnings = [
             *vm.warnings,
@@ -78,7 +78,7 @@ class Archive:
     def opened(self, drive: Drive) -> Iterator[SourceDisk]:
         """Yield a disk's file. It is raw, whatever format the disk had."""
         name = f"disk-drive-{drive.key}.raw"
-        if (path := self._file(name)) is None:
+        if (path := self._regular_file(name)) is None:
             if (self.folder / f"tmp-{name}").exists():
                 raise refuse_source("`vma extract` has not finished it", "extract the archive again")
             raise refuse_source("it is not in the archive", "back the VM up with all its disks")
@@ -127,7 +127,7 @@ class Archive:
         """Derive a MAC address that is the same in each run of the import, but differs for a copy of the folder."""
         return "02:" + hashlib.sha256(bytes(self.folder.resolve() / key)).digest()[:5].hex(":")
 
-    def _file(self, name: str) -> Path | None:
+    def _regular_file(self, name: str) -> Path | None:
         path = self.folder.absolute() / name
         try:
             status = path.lstat()
@@ -139,8 +139,8 @@ class Archive:
             )
         return path
 
-    def _text(self, name: str) -> str | None:
-        if (path := self._file(name)) is None:
+    def _read_text(self, name: str) -> str | None:
+        if (path := self._regular_file(name)) is None:
             return None
         with path.open("rb") as file:
             data = file.read(files.TEXT_BYTES_MAX + 1)

@@ -39,7 +39,8 @@ def import_one(choices: ImportOptions, settings: ImportSettings, *, yes: bool, j
 def import_list(file: str, defaults: ImportOptions, settings: ImportSettings, *, yes: bool, json: bool) -> int:
     """Reserve all rows, and then copy one after the other. Return the exit code."""
     try:
-        found = lists.read(read_list_file(file)[0], defaults=defaults)
+        text, _ = read_list_file(file)
+        found = lists.read(text, defaults=defaults)
     except (ValueError, Refused) as error:
         raise typer.BadParameter(f"--list {file}: {error}") from None
     if found.ignored_columns:
@@ -54,15 +55,17 @@ def import_list(file: str, defaults: ImportOptions, settings: ImportSettings, *,
             vm_import.reserve(used_values)
     _confirm(imports, settings, yes=yes)
     for position, vm_import in enumerate(imports):
-        down_count = _count_down(imports[:position])
+        _notice_late_shutdowns(imports[:position])
+        down_count = sum(earlier.is_down for earlier in imports[:position])
+        # A VM that an earlier run has left down still gets its turn, because that can only bring it up.
         if down_count >= _DOWN_MAX and vm_import.outcome.result == "reserved" and not vm_import.is_down:
             vm_import.refuse(
                 f"it was left alone, because {down_count} VMs before it are down: fix them, or give --back"
             )
-        vm_import.carry_out()
+        vm_import.carry_out()  # does nothing after `refuse`
         if json:
             outcomes.print_one(vm_import.outcome, json=True)
-    _count_down(imports)  # reports those that have shut down during the last row
+    _notice_late_shutdowns(imports)
     if not json:
         outcomes.print_all([vm_import.outcome for vm_import in imports], dry_run=settings.dry_run)
     if failed := sum(bool(vm_import.exit_code) for vm_import in imports):
@@ -70,11 +73,10 @@ def import_list(file: str, defaults: ImportOptions, settings: ImportSettings, *,
     return output.EXIT_FAILED if failed else 0
 
 
-def _count_down(imports: Sequence[VmImport]) -> int:
-    """Return how many VMs are down, including those that have shut down after their timeout."""
+def _notice_late_shutdowns(imports: Sequence[VmImport]) -> None:
+    """Mark as down each VM whose shutdown had timed out, and which has shut down since."""
     for vm_import in imports:
         vm_import.notice_late_shutdown()
-    return sum(vm_import.is_down for vm_import in imports)
 
 
 def _confirm(imports: Sequence[VmImport], settings: ImportSettings, *, yes: bool) -> None:

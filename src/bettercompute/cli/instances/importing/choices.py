@@ -18,12 +18,12 @@ from bettercompute.text.quoting import shown
 
 __all__: list[str] = []
 
-_SHUTDOWN_MS: Final = 300_000
+_DEFAULT_SHUTDOWN_TIMEOUT_MS: Final = 300_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ImportOptions:
-    """One VM's options, each named as on the command line and in a list. None or empty: it was not given."""
+    """One VM's options, named as in `command.import_vms`, whose help explains each. None or empty: it was not given."""
 
     source: str = ""
     name: str | None = None
@@ -69,7 +69,7 @@ class ImportOptions:
     @property
     def shutdown_ms(self) -> int:
         """How long the source may take to shut down."""
-        return self.timeout or _SHUTDOWN_MS
+        return self.timeout or _DEFAULT_SHUTDOWN_TIMEOUT_MS
 
 
 def parse_dropped_features(words: Iterable[str]) -> list[Feature]:

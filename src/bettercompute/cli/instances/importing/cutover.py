@@ -37,17 +37,18 @@ def shut_down(source: Source, record: ImportRecord, *, timeout_ms: int) -> None:
     has_autostart = source.has_autostart()
     record.had_autostart |= has_autostart
     if is_running:
-        record.shutdown_at_ms, record.is_locked = system_world().clock.now_ms(), False
+        record.shutdown_at_ms = system_world().clock.now_ms()
+        record.is_locked = False  # it runs, so somebody has removed any lock that an earlier run had set
     record.save()
-    was_asked = False
+    was_shutdown_requested = False
     try:
         if has_autostart:
             source.set_autostart(on=False)
         if is_running:
-            was_asked = True
+            was_shutdown_requested = True
             _wait_until_off(source, timeout_ms=timeout_ms)
     except Refused, Unavailable:
-        record.shutdown_timed_out |= was_asked
+        record.shutdown_timed_out |= was_shutdown_requested
         if record.had_autostart:
             source.set_autostart(on=True)
         record.had_autostart, record.shutdown_at_ms = False, None
@@ -56,19 +57,20 @@ def shut_down(source: Source, record: ImportRecord, *, timeout_ms: int) -> None:
 
 
 def _wait_until_off(source: Source, *, timeout_ms: int) -> None:
-    until_s, detail = deadline(timeout_ms), ""
+    until_s = deadline(timeout_ms)
+    detail = ""
     try:
         source.request_shutdown(timeout_s=math.ceil(timeout_ms / 1000))
     except (Refused, Unavailable) as error:
         # Keep waiting: the guest may have received this request anyway, or one from an earlier run that was killed.
         detail = f"; {error.problem}"
-    if not _poll_until(source.is_off, until_s=until_s):
+    if not _poll_ignoring_errors(source.is_off, until_s=until_s):
         problem = f"it has not shut down within {format_duration(timeout_ms)}, and its power was not cut{detail}"
         fix = "it may still shut down, so look at its console; then repeat the command, or give a longer --timeout"
         raise conflict(Code.WRONG_STATE, problem, fix)
 
 
-def _poll_until(condition: Callable[[], bool], *, until_s: float) -> bool:
+def _poll_ignoring_errors(condition: Callable[[], bool], *, until_s: float) -> bool:
     schedule = pauses(until_s=until_s, longest_s=0.5)
     while True:
         with contextlib.suppress(Refused, Unavailable):
@@ -88,9 +90,8 @@ def lock(source: Source, record: ImportRecord) -> None:
 
     record.is_locked = True
     record.save()
-    # Polling swallows errors, so a last attempt raises the error if the time is up.
-    if not _poll_until(attempt, until_s=deadline(_LOCK_MS)):
-        attempt()
+    if not _poll_ignoring_errors(attempt, until_s=deadline(_LOCK_MS)):
+        attempt()  # the time is up, so this last attempt raises its error
 
 
 @contextlib.contextmanager
@@ -105,7 +106,7 @@ def check_source_stays_off(source: Source, files: Sequence[str]) -> Iterator[Non
                     has_run.set()
 
     written_at = _modification_times(files)
-    _check(is_off=source.is_off())
+    _refuse_unless(is_untouched=source.is_off())
     watcher = threading.Thread(target=watch, daemon=True)
     watcher.start()
     try:
@@ -113,7 +114,7 @@ def check_source_stays_off(source: Source, files: Sequence[str]) -> Iterator[Non
     finally:
         is_over.set()
         watcher.join()
-    _check(is_off=source.is_off() and not has_run.is_set() and written_at == _modification_times(files))
+    _refuse_unless(is_untouched=source.is_off() and not has_run.is_set() and written_at == _modification_times(files))
 
 
 def _modification_times(files: Sequence[str]) -> list[int]:
@@ -121,7 +122,7 @@ def _modification_times(files: Sequence[str]) -> list[int]:
     return [path.stat().st_mtime_ns for path in map(Path, files) if path.is_absolute() and path.is_file()]
 
 
-def _check(*, is_off: bool) -> None:
-    if not is_off:
+def _refuse_unless(*, is_untouched: bool) -> None:
+    if not is_untouched:
         problem = "it was started again or its disk was written, so the instance was not started"
         raise conflict(Code.CHANGED_MEANWHILE, problem, "find out what did that, and repeat the command")

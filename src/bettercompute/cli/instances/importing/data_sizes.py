@@ -42,7 +42,7 @@ async def copy_bytes(source: SourceDisk, *, size_bytes: int) -> int:
     many clusters hold data, which is accurate to a few percent of the disk's size.
     """
     stored_bytes = await asyncio.to_thread(data_bytes, source, size_bytes=size_bytes)
-    if stored_bytes == size_bytes:
+    if stored_bytes == size_bytes:  # the disk is full, or its usage is unknown
         return size_bytes
     try:
         async with open_source_disk(source) as device:
@@ -57,21 +57,22 @@ def data_bytes(source: SourceDisk, *, size_bytes: int) -> int:
     if not source.name.startswith("/"):
         return size_bytes
     paths = {path.resolve() for path in map(Path, {source.name, *source.other_files}) if path.exists()}
-    found = [_data_in(path) for path in paths]
+    found = [_data_bytes_in(path) for path in paths]
     return size_bytes if None in found else min(sum(filter(None, found)), size_bytes)
 
 
 def thin_volume_data_bytes(device: int) -> int | None:
     """Return the data in the thin LVM or ZFS volume with this device number. None: it is not known."""
     with contextlib.suppress(Refused, Unavailable, OSError, ValueError):
-        if zvol := next((link for link in _ZVOLS.rglob("*") if link.exists() and link.stat().st_rdev == device), None):
+        zvols = (link for link in _ZVOLS.rglob("*") if link.exists() and link.stat().st_rdev == device)
+        if zvol := next(zvols, None):
             # `referenced` would be the size after compression.
             return int(output_of("zfs", "get", "-Hpo", "value", "logicalreferenced", str(zvol.relative_to(_ZVOLS))))
-        return _of_thin_volume(output_of(*_LVS), device)
+        return _thin_lvm_data_bytes(output_of(*_LVS), device)
     return None
 
 
-def _of_thin_volume(report: str, device: int) -> int | None:
+def _thin_lvm_data_bytes(report: str, device: int) -> int | None:
     """Return the data in a thin LVM volume, from the output of `_LVS`. None: it is not known."""
     rows = [line.strip().split(",") for line in report.splitlines() if ",thin," in line]
     origins = {(group, pool, name): origin for _, _, group, name, _, pool, origin, *_ in rows}
@@ -82,7 +83,7 @@ def _of_thin_volume(report: str, device: int) -> int | None:
         remaining_origin = origin
         while (group, pool, remaining_origin) in origins:
             remaining_origin = origins.pop((group, pool, remaining_origin))
-        share = (Fraction(percent) + Fraction("0.01")) / 100  # lvs rounds it
+        share = (Fraction(percent) + Fraction("0.01")) / 100  # lvs rounds the percentage, so take its upper bound
         if remaining_origin:  # `data_percent` does not count the data that is read from an external origin
             return None
         return math.ceil(int(size) * share)
@@ -94,7 +95,8 @@ def _sampled_bytes(device: Device) -> int:
 
     The random seed is fixed, so that a dry run and the real import get the same estimate.
     """
-    clusters, rng = math.ceil(device.size_bytes / CHUNK_BYTES), random.Random(0)  # noqa: S311 - it guards nothing
+    clusters = math.ceil(device.size_bytes / CHUNK_BYTES)
+    rng = random.Random(0)  # noqa: S311 - it guards nothing
     count = min(clusters, _SAMPLES)
     extents = []
     for part in range(count):
@@ -105,7 +107,7 @@ def _sampled_bytes(device: Device) -> int:
     return device.size_bytes * nonzero_count // count
 
 
-def _data_in(path: Path) -> int | None:
+def _data_bytes_in(path: Path) -> int | None:
     status = path.stat()
     if stat.S_ISBLK(status.st_mode):
         return thin_volume_data_bytes(status.st_rdev)

@@ -37,14 +37,15 @@ def is_like_last_pass(*, read_bytes: int, sent_bytes: int) -> bool:
 async def predict(disk: SourceDisk) -> LastPass:
     """Predict the last pass by timing how long it takes to read and hash a sample of the disk. Raises `OSError`."""
     async with open_blocks(open_source_disk(disk)) as blocks:
-        # The numbers of the blocks that may hold data. `firsts` are those at which the sampled batches begin.
-        numbers = await blocks.allocated()
+        allocated = await blocks.allocated()  # the numbers of the blocks that may hold data
         # Sample the whole disk, because the unused parts of a thin volume are read much faster than its data.
-        firsts = numbers[:: max(BATCH_BLOCKS, len(numbers) // _SAMPLES)]
+        stride = max(BATCH_BLOCKS, len(allocated) // _SAMPLES)
+        samples = (range(first, first + BATCH_BLOCKS) for first in allocated[::stride])
         began_s = time.monotonic()
-        async with contextlib.aclosing(blocks.scan(range(first, first + BATCH_BLOCKS) for first in firsts)) as batches:
+        async with contextlib.aclosing(blocks.scan(samples)) as batches:
             async for batch in batches:
                 await blocks.digests(batch, key=bytes(KEY_BYTES))
-        read_bytes = min(len(numbers) * BLOCK_BYTES, blocks.size_bytes)
-        duration_s = (time.monotonic() - began_s) * read_bytes / max(blocks.read_bytes, 1)
+        read_bytes = min(len(allocated) * BLOCK_BYTES, blocks.size_bytes)
+        sampled_bytes = max(blocks.read_bytes, 1)
+        duration_s = (time.monotonic() - began_s) * read_bytes / sampled_bytes
     return LastPass(read_bytes=read_bytes, duration_ms=round(duration_s * 1000))

@@ -50,12 +50,12 @@ def defer_sighup() -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         stack.enter_context(contextlib.redirect_stderr(stderr))
         if threading.current_thread() is threading.main_thread():
-            # Install the handler now, and restore the previous one at the end.
-            stack.callback(signal.signal, signal.SIGHUP, signal.signal(signal.SIGHUP, stderr.hang_up))
+            previous_handler = signal.signal(signal.SIGHUP, stderr.hang_up)
+            stack.callback(signal.signal, signal.SIGHUP, previous_handler)
         # The shell sends SIGHUP to our child processes too. Block it, because they inherit the signal mask. Ignoring
         # it with SIG_IGN would not be enough, because qemu-nbd installs its own handler.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
-        stack.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
+        previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
+        stack.callback(signal.pthread_sigmask, signal.SIG_SETMASK, previous_mask)
         yield
     if stderr.has_hung_up:
         signal.raise_signal(signal.SIGHUP)
