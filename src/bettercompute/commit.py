@@ -23,7 +23,8 @@ def own_commit() -> str:
     """Return the commit that the build recorded, or that of the checkout in which this runs. Empty: unknown."""
     checkout = _PACKAGE.parents[1]
     try:
-        if not (checkout / ".git").exists() or _PACKAGE.parent.name != "src":
+        is_in_checkout = (checkout / ".git").exists() and _PACKAGE.parent.name == "src"
+        if not is_in_checkout:
             return (_PACKAGE / STAMP).read_text(encoding="utf-8").strip()
         command = ["git", "-C", str(checkout), "rev-parse", "HEAD"]
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout[:_DIGITS]

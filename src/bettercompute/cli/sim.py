@@ -94,7 +94,7 @@ def _herd(
     )
     if svg is not None:
         svg.touch()  # fail now if it cannot be written, not after minutes
-    with _temporary_postgres() as server, virtual_loop.interruptible():
+    with _server() as server, virtual_loop.interruptible():
         outcome = herds.run(settings, dsn=server.create_database())
     if svg is not None:
         svg.write_text(sim_charts.svg(outcome))
@@ -140,7 +140,7 @@ def _run(seed: str, *, scenario: str, json: bool) -> list[int]:
     loaded_scenario = scenarios.load(scenario)
     seeds = _seeds(seed)
     failed_seeds: list[int] = []
-    with _temporary_postgres() as server, virtual_loop.interruptible():
+    with _server() as server, virtual_loop.interruptible():
         for number in seeds:
             dsn = server.create_database()
             outcome = simulation.run(loaded_scenario, seed=number, dsn=dsn)
@@ -182,7 +182,8 @@ def _seeds(text: str) -> range:
 
 
 @contextlib.contextmanager
-def _temporary_postgres() -> Iterator[TestServer]:
+def _server() -> Iterator[TestServer]:
+    """Run a temporary PostgreSQL server."""
     from bettercompute.testing import postgres
 
     folder = Path(tempfile.mkdtemp(prefix="bc-sim-"))

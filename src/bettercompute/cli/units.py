@@ -83,7 +83,9 @@ def read_template(name: str) -> str:
 
 def program(name: str) -> Path:
     """Return the path of a program of this installation."""
-    return Path(sys.prefix).parent / "bin" / name if _is_release() else Path(sys.executable).with_name(name)
+    if _is_release():
+        return Path(sys.prefix).parent / "bin" / name
+    return Path(sys.executable).with_name(name)
 
 
 def unit(name: str, paths: ServicePaths, *, command: Sequence[str], unit_name: str = "") -> str:
@@ -123,7 +125,7 @@ def install(name: str, paths: ServicePaths, units: Mapping[str, str], *, user: s
     if user:
         _check_installation_readable(user)
         _make_account(user, home=paths.state)
-    group = pwd.getpwnam(user).pw_gid if user else -1
+    group = pwd.getpwnam(user).pw_gid if user else -1  # for chown, -1 means "leave unchanged"
     written = []
     for folder in (paths.units, paths.config.parent, paths.state.parent):
         make_folders(folder, mode=0o700 if paths.per_user else 0o755)
@@ -187,8 +189,9 @@ def start_command(name: str, config: Path | None) -> str | None:
     for per_user in (False, True):
         with suppress(OSError, RuntimeError):  # another user's home, or none at all
             paths = service_paths(name, per_user=per_user, config=config, variables=environment())
-            option = os.fsencode(f"--config {_quoted(str(paths.config))}\n")
-            if services := [service for service, path in installed(name, paths).items() if option in path.read_bytes()]:
+            config_option = os.fsencode(f"--config {_quoted(str(paths.config))}\n")
+            unit_files = installed(name, paths)
+            if services := [service for service, path in unit_files.items() if config_option in path.read_bytes()]:
                 return f"{paths.systemctl} enable --now {' '.join(services)}"
             if _package_has_unit(name, paths):
                 return f"{paths.systemctl} enable --now {name}"
@@ -241,8 +244,8 @@ def _has_text(path: Path, text: str) -> bool:
 
 def _package_has_unit(name: str, paths: ServicePaths) -> bool:
     """Return whether this runs from the .deb or .rpm of `name`, and the unit of that package has these paths."""
-    usual = service_paths(name, per_user=False, config=None, variables={})
-    return _is_package(name) and paths == usual
+    default_paths = service_paths(name, per_user=False, config=None, variables={})
+    return _is_package(name) and paths == default_paths
 
 
 def _environment_file(paths: ServicePaths) -> Path:

@@ -65,8 +65,10 @@ def unsent_input(*, script: str | None = None) -> UnsentInput:
     if not has_data:
         # The pipe is empty but open. If the caller has it open too, it is a pipe that the caller gives to every
         # command, as sshd and CI runners do. Otherwise a slow program earlier in a pipeline has yet to write to it.
-        return UnsentInput.NONE if any(_is_same_file(path, stdin_stat) for path in descriptors) else UnsentInput.CERTAIN
-    if not _is_same_file(caller / "fd" / "0", stdin_stat):
+        caller_has_pipe = any(_is_same_file(path, stdin_stat) for path in descriptors)
+        return UnsentInput.NONE if caller_has_pipe else UnsentInput.CERTAIN
+    is_inherited = _is_same_file(caller / "fd" / "0", stdin_stat)
+    if not is_inherited:
         return UnsentInput.CERTAIN
     # The caller has the same input. Check whether it is a shell that has saved its original input. A regular file at
     # such a descriptor does not count, because the shell keeps its script there too.
@@ -92,7 +94,8 @@ def _caller() -> Path:
     # A wrapper's command line ends with this program's own arguments.
     while (process / "cmdline").read_bytes().endswith(arguments):
         # In `stat`, the parent's pid is the second field after the process name, which is in parentheses.
-        process = Path("/proc", (process / "stat").read_bytes().rpartition(b")")[2].split()[1].decode())
+        fields_after_name = (process / "stat").read_bytes().rpartition(b")")[2].split()
+        process = Path("/proc", fields_after_name[1].decode())
     return process
 
 

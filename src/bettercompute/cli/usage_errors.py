@@ -73,7 +73,8 @@ def unknown_command(name: str, command: Any) -> str:
     # Check for a typo (`node` for `nodes`) before an omitted group (`backup` for `db backup`). Typos are likelier, and
     # searching the groups imports them all.
     names = [word for word, _ in command.summaries()]
-    if not spelling.nearest(name, names, near=_TYPO_SIMILARITY_MIN) and (paths := _paths_to(name, command)):
+    is_typo = bool(spelling.nearest(name, names, near=_TYPO_SIMILARITY_MIN))
+    if not is_typo and (paths := _paths_to(name, command)):
         return f"there is no command {name}; did you mean {' or '.join(paths)}?"
     return f"there is no command {name}; {spelling.hint(name, names, what='commands')}"
 
@@ -110,8 +111,8 @@ def sentence(error: Any) -> str:
 
 def _reworded_message(error: Any) -> str:
     message = str(error.format_message())
-    for pattern, words in _REWORDED:
-        message = pattern.sub(words, message)
+    for pattern, replacement in _REWORDED:
+        message = pattern.sub(replacement, message)
     # Lower the first letter, unless it begins a word in capitals.
     return message if message[:2].isupper() else message[:1].lower() + message[1:]
 
@@ -125,7 +126,7 @@ def _suggest_option(option: str, command: Any, path: str) -> str:
         return dashes_hint(path)
     if near:
         return f"did you mean {near}?"
-    if hasattr(command, "commands"):
+    if hasattr(command, "commands"):  # only a group has it
         return f"options go after the command, as in `{path} {next(iter(command.commands))} --help`"
     return f"`{path} --help` lists them"
 

@@ -18,8 +18,10 @@ def choose_user(name: str | None, *, root: bool) -> tuple[bool, str]:
     The name is empty for root and for the default account. `--user root` means `--root`. Raises `Refused` with
     BAD_REQUEST for an invalid name, or if the two options conflict.
     """
-    if name is None or name == "root":
-        return root or name == "root", ""
+    if name is None:
+        return root, ""
+    if name == "root":
+        return True, ""
     from bettercompute.protocol.tunnel_requests import USER_NAME  # slow to import, and only needed for --user
 
     # An empty name is refused too: `--user "$UNSET"` must not fall back to the default account.

@@ -36,7 +36,10 @@ def poll_until(
     """
     schedule = pauses(until_s=until_s, longest_s=longest_s)
     try:
-        while not is_done(answer := retry(read, schedule)) and (pause_s := next(schedule, None)) is not None:
+        while not is_done(answer := retry(read, schedule)):
+            pause_s = next(schedule, None)
+            if pause_s is None:  # the time is up
+                break
             (sleep or time.sleep)(pause_s)
     except Unavailable as error:
         raise Unavailable(
@@ -57,7 +60,8 @@ def sleep_until_operation_ends(client: ApiClient, operation_id: str | None) -> C
         until_s = time.monotonic() + pause_s
         if operation_id and pause_s >= LONG_POLL_PAUSE_S_MIN:
             try:
-                if client.get(path_of("operations", operation_id), wait_ms=int(pause_s * 1000))["state"] != "running":
+                operation = client.get(path_of("operations", operation_id), wait_ms=int(pause_s * 1000))
+                if operation["state"] != "running":
                     # The caller may go on waiting for something else, so later calls must really sleep.
                     operation_id = None
                     return

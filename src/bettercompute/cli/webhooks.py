@@ -166,7 +166,8 @@ def _print(webhook: dict[str, Any], *, json: bool) -> None:
         output.print_json(webhook)
         return
     name, failure, gap = webhook["name"], webhook["failure"], webhook["gap"]
-    last = f", the last at {dated(webhook['delivered_at'])}" if webhook["delivered_at"] else ""
+    missed = f"missed the events {gap['after'] + 1} to {gap['first_position'] - 1}, {dated(gap['at'])}" if gap else None
+    last_delivery = f", the last at {dated(webhook['delivered_at'])}" if webhook["delivered_at"] else ""
     output.print_facts(
         {
             "name": name,
@@ -174,10 +175,10 @@ def _print(webhook: dict[str, Any], *, json: bool) -> None:
             "to": webhook["origin"],
             "events": ", ".join(webhook["events"]),
             "format": webhook["format"],
-            "delivered": output.pluralize(webhook["delivered"], "event") + last,
+            "delivered": output.pluralize(webhook["delivered"], "event") + last_delivery,
             "position": webhook["position"],
             "behind since": dated(webhook["waiting_since"]),
-            "gap": gap and f"missed the events {gap['after'] + 1} to {gap['first_position'] - 1}, {dated(gap['at'])}",
+            "gap": missed,
             "added": f"{dated(webhook['created_at'])} by {webhook['created_by']}",
             "secret made": dated(webhook["secret_created_at"]),
         }

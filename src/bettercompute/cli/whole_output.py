@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -50,9 +50,14 @@ def print_whole(client: ApiClient, command: Mapping[str, Any], *, waits_for_node
         name: _copy(lambda: client, command, name, partial(write_bytes, stream=stream), waits_for_node=waits_for_node)
         for name, stream in zip(STREAMS, (sys.stdout, sys.stderr), strict=True)
     }
-    for problem in filter(None, dict.fromkeys(problems.values())):
+    for problem in _distinct(problems.values()):
         output.print_error(output.one_line(f"{command['node_id']}: {problem}"))
     return not problems["stdout"]
+
+
+def _distinct(problems: Iterable[str]) -> list[str]:
+    """Return each problem once, in order, without the empty ones."""
+    return [problem for problem in dict.fromkeys(problems) if problem]
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +109,7 @@ class OutputFolder:
                 problems.append(problem)
             except OSError as error:
                 problems.append(f"cannot write into {self.path}: {error.strerror}")
-        return "; ".join(filter(None, dict.fromkeys(problems)))
+        return "; ".join(_distinct(problems))
 
 
 def _copy(
@@ -153,7 +158,9 @@ def _download_with_retries(
             for data in _download(client, command["id"], name, from_offset=offset, is_partial=bool(why_partial)):
                 write(data)
                 offset += len(data)
-                was_offline, retry_s, gives_up_at = False, RETRY_S_MIN, time.monotonic() + RESTART_S
+                was_offline = False
+                retry_s = RETRY_S_MIN
+                gives_up_at = time.monotonic() + RESTART_S
         except BetterComputeError as error:
             # CONFLICT: only a part of the output was kept. Request that part.
             if isinstance(error, Refused) and error.reason == Reason.CONFLICT and not why_partial and not offset:

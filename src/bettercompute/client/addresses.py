@@ -19,7 +19,8 @@ from bettercompute.models.addresses import AddressPoolShape, AddressShape, Addre
 
 __all__ = ["Addresses"]
 
-_UNDER_WAY = ("waiting", "assigning", "releasing")
+_PENDING_STATES = ("waiting", "assigning", "releasing")
+_PENDING_BLOCK_STATES = ("blocking", "unblocking")
 
 
 class Addresses(Area[Transport]):
@@ -57,7 +58,8 @@ class Addresses(Area[Transport]):
         With `force`, do not wait until the host of its previous instance has released it. `nat` switches the address's
         one-to-one NAT on or off.
         """
-        wait_ms, body = in_ms(wait), given(instance=instance, force=force, nat=nat)
+        wait_ms = in_ms(wait)
+        body = given(instance=instance, force=force, nat=nat)
         sent = await self._session.once(AddressShape, _target(name, owner, "assign"), body, key=idempotency_key)
         return await self._wait(sent, "assigned", wait_ms)
 
@@ -83,7 +85,8 @@ class Addresses(Area[Transport]):
         idempotency_key: str | None = None,
     ) -> AddressShape:
         """Change the title, and set or remove labels. With `replace`, it keeps no other labels."""
-        body, target = given(title=title, set=labels, remove=remove, replace=replace), _target(name, owner, "labels")
+        body = given(title=title, set=labels, remove=remove, replace=replace)
+        target = _target(name, owner, "labels")
         return await self._session.once(AddressShape, target, body, key=idempotency_key, method="PATCH")
 
     @listing
@@ -115,7 +118,8 @@ class Addresses(Area[Transport]):
         idempotency_key: str | None = None,
     ) -> AddressBlockShape:
         """Null-route a public address, for a time or until it is unblocked. The customer can read the reason."""
-        wait_ms, body = in_ms(wait), given(address=address, reason=reason, duration_ms=in_ms(duration))
+        wait_ms = in_ms(wait)
+        body = given(address=address, reason=reason, duration_ms=in_ms(duration))
         sent = await self._session.once(AddressBlockShape, "/v1/address-blocks", body, key=idempotency_key)
         return await self._wait_for_host(sent, "blocked", wait_ms)
 
@@ -124,7 +128,8 @@ class Addresses(Area[Transport]):
         self, address: str, *, only_own: bool = False, wait: Duration | None = None, idempotency_key: str | None = None
     ) -> AddressBlockShape:
         """Lift the block of an address, if it has one. With `only_own`, blocks by other tokens or users stay."""
-        wait_ms, body = in_ms(wait), {"address": address, "only_own": only_own}
+        wait_ms = in_ms(wait)
+        body = {"address": address, "only_own": only_own}
         sent = await self._session.once(AddressBlockShape, "/v1/address-blocks/lift", body, key=idempotency_key)
         # If somebody else still blocks the address, the host has nothing to do, so there is nothing to wait for.
         return sent if sent.blocked_by else await self._wait_for_host(sent, "unblocked", wait_ms)
@@ -137,22 +142,26 @@ class Addresses(Area[Transport]):
     async def _wait_for_host(self, sent: AddressBlockShape, wanted: str, wait_ms: int | None) -> AddressBlockShape:
         if wait_ms is None:
             return sent
-        path, under_way = path_of("address-blocks", sent.prefix.partition("/")[0]), ("blocking", "unblocking")
-        found = await self._session.watch(sent, path, while_=lambda one: one.state in under_way, within_ms=wait_ms)
+        path = path_of("address-blocks", sent.prefix.partition("/")[0])
+        found = await self._session.watch(
+            sent, path, while_=lambda latest: latest.state in _PENDING_BLOCK_STATES, within_ms=wait_ms
+        )
         if found.state == wanted:
             return found
         problem = f"address {found.prefix} is {found.state}: {found.message or 'a later request has changed it'}"
-        raise ApiError(problem, "timeout" if found.state in under_way else found.state)
+        raise ApiError(problem, "timeout" if found.state in _PENDING_BLOCK_STATES else found.state)
 
     async def _wait(self, sent: AddressShape, wanted: str, wait_ms: int | None) -> AddressShape:
         if wait_ms is None:
             return sent
         path = _target(sent.name, sent.owner)
-        found = await self._session.watch(sent, path, while_=lambda one: one.state in _UNDER_WAY, within_ms=wait_ms)
+        found = await self._session.watch(
+            sent, path, while_=lambda latest: latest.state in _PENDING_STATES, within_ms=wait_ms
+        )
         if (found.state, found.instance_id) == (wanted, sent.instance_id):
             return found
         problem = f"address {found.name} is {found.state}: {found.message or 'a later request may have changed it'}"
-        raise ApiError(problem, "timeout" if found.state in _UNDER_WAY else found.state)
+        raise ApiError(problem, "timeout" if found.state in _PENDING_STATES else found.state)
 
 
 def _target(name: str, owner: str | None, *action: str) -> str:

@@ -61,7 +61,7 @@ class listing(Generic[_P, _T]):  # noqa: N801 - as above
 
 def _bind(method: Callable[..., Any], area: Area[Any] | None, run: Callable[[Any], Any]) -> Callable[..., Any]:
     """Bind `method` to `area`. In the blocking client, also wrap it in `run`, which drives it synchronously."""
-    if area is None:
+    if area is None:  # accessed through the class
         return method
     bound: Callable[..., Any] = method.__get__(area)
     if isinstance(area._session.transport, Asyncio):  # noqa: SLF001 - the decorators are a part of `Area`

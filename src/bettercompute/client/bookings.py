@@ -93,15 +93,18 @@ class Bookings(Area[Transport]):
         self, booking_id: str, *, wait: Duration | None = None, idempotency_key: str | None = None
     ) -> BookingShape:
         """End a booking now."""
-        wait_ms, path = in_ms(wait), path_of("bookings", booking_id, "end")
-        return await self._wait(await self._session.once(BookingShape, path, key=idempotency_key), "ended", wait_ms)
+        wait_ms = in_ms(wait)
+        path = path_of("bookings", booking_id, "end")
+        booking = await self._session.once(BookingShape, path, key=idempotency_key)
+        return await self._wait(booking, "ended", wait_ms)
 
     @call
     async def repair(
         self, /, booking_id: str, *, wait: Duration | None = None, idempotency_key: str | None = None, **fields: Any
     ) -> BookingRepairShape:
         """Give a booking other nodes or healthy GPUs. `fields` are the fields of `BookingRepairRequest`."""
-        wait_ms, path = in_ms(wait), path_of("bookings", booking_id, "repair")
+        wait_ms = in_ms(wait)
+        path = path_of("bookings", booking_id, "repair")
         repair = await self._session.once(BookingRepairShape, path, fields, key=idempotency_key)
         if repair.dry_run or repair.booking is None:
             return repair
@@ -110,15 +113,13 @@ class Bookings(Area[Transport]):
     async def _wait(self, booking: BookingShape, wanted: str, wait_ms: int | None) -> BookingShape:
         if wait_ms is None:
             return booking
-        if (
-            booking.state == "booked"
-            and datetime.fromisoformat(booking.starts_at).timestamp() > time.time() + wait_ms / 1000
-        ):
+        wait_ends_at = time.time() + wait_ms / 1000
+        if booking.state == "booked" and datetime.fromisoformat(booking.starts_at).timestamp() > wait_ends_at:
             return booking
         transient_states = {"booked", "waiting"} if wanted == "active" else {"ending"}
         path = path_of("bookings", booking.booking_id)
         booking = await self._session.watch(
-            booking, path, while_=lambda one: one.state in transient_states, within_ms=wait_ms
+            booking, path, while_=lambda latest: latest.state in transient_states, within_ms=wait_ms
         )
         if booking.state == wanted:
             return booking

@@ -85,8 +85,8 @@ class _Client(Area[Transport]):
             variables["BETTER_COMPUTE_TOKEN"] = token
         try:
             access = profile.find(variables, api=api)
-            trusted = Path(ca_file) if ca_file else access.ca_file
-            http = client_for(access.address, token=access.token, ca_file=trusted, timeout_s=TIMEOUT_S)
+            ca_path = Path(ca_file) if ca_file else access.ca_file
+            http = client_for(access.address, token=access.token, ca_file=ca_path, timeout_s=TIMEOUT_S)
         except Refused as error:
             raise ApiError(error.message, error.reason) from None
         transport = self._transport_type(access.address.rstrip("/"), http)
@@ -391,6 +391,7 @@ class _Client(Area[Transport]):
             input=None if stdin is None else base64.b64encode(stdin).decode(),
             directory=directory,
         )
+        # In `Client`, `self.runs.start` would block. Called through its class, it is a coroutine: see area.py.
         run = await Runs.start(
             self.runs,
             "script.root" if root else "script.run",

@@ -39,7 +39,8 @@ class Clusters(Area[Transport]):
         the error's `reason` is `failed` or `timeout`. Calling this for a cluster that is already `ready` recreates its
         deleted instances; `wait` does not wait for the recreated instances.
         """
-        wait_ms, path = in_ms(wait), _path(booking_id)
+        wait_ms = in_ms(wait)
+        path = _path(booking_id)
         body = given(name=name, image=image, ssh_keys=ssh_keys, user_data=in_base64(user_data), **fields)
         body |= given(memory_bytes=in_bytes(memory), disk_bytes=in_bytes(disk))
         cluster = await self._session.once(ClusterShape, path, body, key=idempotency_key)
@@ -47,7 +48,7 @@ class Clusters(Area[Transport]):
             return cluster
         path = _path(cluster.booking_id)
         cluster = await self._session.watch(
-            cluster, path, while_=lambda one: one.state == "creating", within_ms=wait_ms
+            cluster, path, while_=lambda latest: latest.state == "creating", within_ms=wait_ms
         )
         if cluster.state in {"ready", "waiting"}:
             return cluster

@@ -77,7 +77,8 @@ class Events(Area[Transport]):
                     raise failure from None
             # The API ends every stream after an hour, so reconnect at least once, even if retries are off.
             backoff = backoff or Backoff(session.transport, within_ms=max(session.retry_ms, 10))
-            if not await backoff.pause():
+            had_time_to_pause = await backoff.pause()
+            if not had_time_to_pause:
                 raise failure
 
 

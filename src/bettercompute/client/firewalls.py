@@ -100,4 +100,5 @@ class Firewalls(Area[Transport]):
 def _rule_bodies(rules: _Rules) -> Iterable[dict[str, str]]:
     if isinstance(rules, Mapping):
         return [{"rule": rule, "description": description} for rule, description in rules.items()]
-    return [{"rule": rule} for rule in ([rules] if isinstance(rules, str) else rules)]
+    texts = [rules] if isinstance(rules, str) else rules  # a single string would be split into letters
+    return [{"rule": rule} for rule in texts]

@@ -81,17 +81,19 @@ class Images(Area[Transport]):
         self, name: str, *, node_id: str | None = None, wait: Duration | None = None, idempotency_key: str | None = None
     ) -> ImageShape:
         """Let a host restore a backup into scratch space. With `wait`, it raises unless the backup is intact."""
-        wait_ms, path = in_ms(wait), path_of("images", name)
+        wait_ms = in_ms(wait)
+        path = path_of("images", name)
         begun = await self._session.once(ImageShape, f"{path}/verify", given(node_id=node_id), key=idempotency_key)
         if wait_ms is None:
             return begun
-        image = await self._session.watch(begun, path, while_=lambda one: _state(one) == "verifying", within_ms=wait_ms)
+        image = await self._session.watch(
+            begun, path, while_=lambda latest: _state(latest) == "verifying", within_ms=wait_ms
+        )
         # Only a successful verification changes `verified_at`.
         if image.backup is None or begun.backup is None or image.backup.verified_at == begun.backup.verified_at:
             reason = {"verifying": "timeout", "damaged": "damaged"}.get(_state(image), "failed")
-            raise ApiError(
-                f"backup {name} is not verified: {(image.backup and image.backup.message) or reason}", reason
-            )
+            message = image.backup.message if image.backup else ""
+            raise ApiError(f"backup {name} is not verified: {message or reason}", reason)
         return image
 
     @call

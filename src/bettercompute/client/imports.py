@@ -49,6 +49,7 @@ class Imports(Area[Transport]):
 
         Otherwise the error's `reason` is `failed`, `timeout`, or the state of an instance that is not `importing`.
         """
+        # Called through its class, a method is a coroutine even in the blocking `Client`: see area.py.
         found = await Instances.get(Instances(self._session), instance)
         found = await self._session.watch(
             found, path_of("instances", found.instance_id), while_=_is_preparing, within_ms=in_ms(timeout)
@@ -74,10 +75,8 @@ class Imports(Area[Transport]):
         The source VM must be off. Repeating the call changes nothing.
         """
         in_ms(wait)  # raises for an invalid duration before anything is changed
-        finished = parse(
-            InstanceShape,
-            await self._session.send("POST", path_of("imports", instance, "finish"), {"start": start}, safe=True),
-        )
+        response = await self._session.send("POST", path_of("imports", instance, "finish"), {"start": start}, safe=True)
+        finished = parse(InstanceShape, response)
         return finished if wait is None else await Instances.wait(Instances(self._session), finished.instance_id, wait)
 
 

@@ -10,7 +10,7 @@ with an idempotency key, and `target_of` adds a query to a path.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Mapping, Sequence
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from bettercompute.api_access.patience import ISO_FAILURE_REASONS, is_applied_but_paused, is_change_pending
 from bettercompute.client.api_error import ApiError
@@ -25,6 +25,8 @@ from bettercompute.models.timeline import ActivityEntry, TimelineEntry
 from bettercompute.models.traffic import TrafficShape
 
 __all__ = ["Instances"]
+
+_RUNNING_OR_STOPPED: Final = None  # as the `wanted` state of a wait
 
 
 class Instances(Area[Transport]):
@@ -118,7 +120,7 @@ class Instances(Area[Transport]):
         body |= given(shutdown_timeout_ms=in_ms(shutdown_timeout))
         path = target_of(path_of("instances", instance), {"why": why})
         changed = await self._session.once(InstanceShape, path, body, key=idempotency_key, method="PATCH")
-        return await self._wait(changed, None, wait_ms)
+        return await self._wait(changed, _RUNNING_OR_STOPPED, wait_ms)
 
     @call
     async def label(
@@ -156,9 +158,10 @@ class Instances(Area[Transport]):
         idempotency_key: str | None = None,
     ) -> InstanceShape:
         """Put these ISO files into the CD drives, and eject the others. A guest without drives needs `restart`."""
-        wait_ms, path = in_ms(wait), path_of("instances", instance, "media")
+        wait_ms = in_ms(wait)
+        path = path_of("instances", instance, "media")
         changed = await self._session.once(InstanceShape, path, {"isos": isos, "restart": restart}, key=idempotency_key)
-        return await self._wait(changed, None, wait_ms)
+        return await self._wait(changed, _RUNNING_OR_STOPPED, wait_ms)
 
     @call
     async def start(
@@ -216,16 +219,18 @@ class Instances(Area[Transport]):
         changed = await self._session.once(
             InstanceShape, path_of("instances", instance, "rebuild"), body, key=idempotency_key
         )
-        return await self._wait(changed, "stopped" if changed.state in {"stopping", "stopped"} else "running", wait_ms)
+        wanted = "stopped" if changed.state in {"stopping", "stopped"} else "running"
+        return await self._wait(changed, wanted, wait_ms)
 
     @call
     async def cancel_rebuild(
         self, instance: str, *, wait: Duration | None = None, idempotency_key: str | None = None
     ) -> InstanceShape:
         """Stop a rebuild, and go on with the old disk. With `wait`, it raises if the new disk was made first."""
-        wait_ms, path = in_ms(wait), path_of("instances", instance, "rebuild", "cancel")
+        wait_ms = in_ms(wait)
+        path = path_of("instances", instance, "rebuild", "cancel")
         cancelling = await self._session.once(InstanceShape, path, key=idempotency_key)
-        settled = await self._wait(cancelling, None, wait_ms)
+        settled = await self._wait(cancelling, _RUNNING_OR_STOPPED, wait_ms)
         # A cancelled rebuild lowers the counter `rebuilds` again. If it has not fallen, the rebuild was completed.
         if cancelling.rebuilding and not settled.rebuilding and settled.rebuilds >= cancelling.rebuilds:
             raise ApiError(
@@ -294,7 +299,8 @@ class Instances(Area[Transport]):
         root_only: bool = False,
     ) -> WorkflowShape:
         """Copy the disks to backup storage. The answer's `image` names the backup."""
-        wait_ms, path = in_ms(wait), path_of("instances", instance, "backup")
+        wait_ms = in_ms(wait)
+        path = path_of("instances", instance, "backup")
         body = given(name=name, keep=keep, store=store, whole=whole or None, over_quota=over_quota or None)
         body |= given(title=title, labels=labels, root_only=root_only or None)
         begun = await self._session.once(WorkflowShape, path, body, key=idempotency_key)
@@ -305,7 +311,8 @@ class Instances(Area[Transport]):
         self, instance: str, *, wait: Duration | None = None, idempotency_key: str | None = None
     ) -> WorkflowShape:
         """End the backup that is running."""
-        wait_ms, path = in_ms(wait), path_of("instances", instance, "backup", "cancel")
+        wait_ms = in_ms(wait)
+        path = path_of("instances", instance, "backup", "cancel")
         ending = await self._session.once(WorkflowShape, path, key=idempotency_key)
         return await self._wait_for_workflow(ending, "cancelled", wait_ms)
 
@@ -320,35 +327,39 @@ class Instances(Area[Transport]):
         over_quota: bool = False,
     ) -> InstanceShape:
         """Take a snapshot of all disks. It is the last of the answer's `snapshots`."""
-        wait_ms, path = in_ms(wait), path_of("instances", instance, "snapshots")
+        wait_ms = in_ms(wait)
+        path = path_of("instances", instance, "snapshots")
         changed = await self._session.once(
             InstanceShape, path, given(name=name, over_quota=over_quota or None), key=idempotency_key
         )
-        return await self._wait(changed, None, wait_ms)
+        return await self._wait(changed, _RUNNING_OR_STOPPED, wait_ms)
 
     @call
     async def remove_snapshot(self, instance: str, name: str, *, wait: Duration | None = None) -> InstanceShape:
         """Remove a snapshot, if the instance has one of this name."""
         wait_ms = in_ms(wait)
         await self._session.remove(path_of("instances", instance, "snapshots", name))
-        return await self._wait(await self._get(instance), None, wait_ms)
+        return await self._wait(await self._get(instance), _RUNNING_OR_STOPPED, wait_ms)
 
     @call
     async def revert(
         self, instance: str, snapshot: str, *, wait: Duration | None = None, idempotency_key: str | None = None
     ) -> InstanceShape:
         """Revert the disks to a snapshot. A guest that runs is restarted."""
-        wait_ms, path = in_ms(wait), path_of("instances", instance, "revert")
+        wait_ms = in_ms(wait)
+        path = path_of("instances", instance, "revert")
         changed = await self._session.once(InstanceShape, path, {"snapshot": snapshot}, key=idempotency_key)
-        return await self._wait(changed, None, wait_ms)
+        return await self._wait(changed, _RUNNING_OR_STOPPED, wait_ms)
 
     @call
     async def cancel_revert(
         self, instance: str, *, wait: Duration | None = None, idempotency_key: str | None = None
     ) -> InstanceShape:
         """After a revert has failed, go on with the disks as they were."""
-        wait_ms, path = in_ms(wait), path_of("instances", instance, "revert", "cancel")
-        return await self._wait(await self._session.once(InstanceShape, path, key=idempotency_key), None, wait_ms)
+        wait_ms = in_ms(wait)
+        path = path_of("instances", instance, "revert", "cancel")
+        changed = await self._session.once(InstanceShape, path, key=idempotency_key)
+        return await self._wait(changed, _RUNNING_OR_STOPPED, wait_ms)
 
     @call
     async def move(
@@ -383,7 +394,8 @@ class Instances(Area[Transport]):
         idempotency_key: str | None = None,
     ) -> InstanceShape:
         """Cancel the running migration. With `host_is_off`, do not wait for the destination host to confirm."""
-        wait_ms, path = in_ms(wait), path_of("instances", instance, "move", "cancel")
+        wait_ms = in_ms(wait)
+        path = path_of("instances", instance, "move", "cancel")
         cancelling = await self._session.once(InstanceShape, path, {"host_is_off": host_is_off}, key=idempotency_key)
         return await self._wait_for_move(cancelling, "cancelled", wait_ms)
 
@@ -395,11 +407,12 @@ class Instances(Area[Transport]):
 
         `fields` are the fields of `RepairRequest`.
         """
-        wait_ms, path = in_ms(wait), path_of("instances", instance, "repair")
+        wait_ms = in_ms(wait)
+        path = path_of("instances", instance, "repair")
         repair = await self._session.once(RepairShape, path, fields, key=idempotency_key)
         if repair.dry_run or repair.instance is None:
             return repair
-        return repair.model_copy(update={"instance": await self._wait(repair.instance, None, wait_ms)})
+        return repair.model_copy(update={"instance": await self._wait(repair.instance, _RUNNING_OR_STOPPED, wait_ms)})
 
     @call
     async def transfer(
@@ -421,9 +434,10 @@ class Instances(Area[Transport]):
         **fields: Any,
     ) -> InstanceShape:
         """Give an instance other addresses. `fields` are the fields of `AddressChangeRequest`."""
-        wait_ms, path = in_ms(wait), target_of(path_of("instances", instance, "change-address"), {"why": why})
+        wait_ms = in_ms(wait)
+        path = target_of(path_of("instances", instance, "change-address"), {"why": why})
         changed = await self._session.once(InstanceShape, path, fields, key=idempotency_key)
-        return await self._wait(changed, None, wait_ms)
+        return await self._wait(changed, _RUNNING_OR_STOPPED, wait_ms)
 
     @call
     async def change_order(
@@ -534,15 +548,16 @@ class Instances(Area[Transport]):
         if wait_ms is None:
             return changed
         if verb == "password" and changed.password_by_agent and changed.operation_id:
-            await succeeded(self._session, changed.operation_id, wait_ms)
+            await succeeded(self._session, changed.operation_id, wait_ms)  # raises if the guest agent fails
             return changed
         # Only the first response has the password, so keep it and update it with the instance's final state.
-        return changed.model_copy(update=dict(await self._wait(await self._get(changed.instance_id), None, wait_ms)))
+        settled = await self._wait(await self._get(changed.instance_id), _RUNNING_OR_STOPPED, wait_ms)
+        return changed.model_copy(update=dict(settled))
 
     async def _wait(self, instance: InstanceShape, wanted: str | None, wait_ms: int | None) -> InstanceShape:
         """Wait until the host has applied the change, and raise `ApiError` unless the state is then `wanted`.
 
-        With `wanted=None`, the instance may be running or stopped. With `wait_ms=None`, return at once.
+        With `wait_ms=None`, return at once.
         """
         if wait_ms is None:
             return instance
@@ -550,7 +565,7 @@ class Instances(Area[Transport]):
         instance = await self._session.watch(
             instance,
             path,
-            while_=lambda one: is_change_pending(one.state, one.reason, confirmed=one.confirmed),
+            while_=lambda latest: is_change_pending(latest.state, latest.reason, confirmed=latest.confirmed),
             within_ms=wait_ms,
         )
         is_still_pending = is_change_pending(instance.state, instance.reason)
@@ -564,7 +579,7 @@ class Instances(Area[Transport]):
         if instance.state in ({wanted} if wanted else {"running", "stopped", "off"}):
             return instance
         # The change was applied, but the VM is paused because its host's disk is full.
-        if wanted is None and is_applied_but_paused(instance.reason, pool=instance.pool):
+        if wanted is _RUNNING_OR_STOPPED and is_applied_but_paused(instance.reason, pool=instance.pool):
             return instance
         cause = "its host is offline" if instance.host_away_since else instance.message or instance.reason
         problem = f"the state of instance {instance.name} ({instance.instance_id}) is {instance.state}"
@@ -576,7 +591,7 @@ class Instances(Area[Transport]):
             return workflow
         path = path_of("instances", workflow.instance_id, "workflows", workflow.workflow_id)
         workflow = await self._session.watch(
-            workflow, path, while_=lambda one: one.state == "running", within_ms=wait_ms
+            workflow, path, while_=lambda latest: latest.state == "running", within_ms=wait_ms
         )
         if workflow.state == wanted:
             return workflow

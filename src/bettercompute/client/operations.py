@@ -29,7 +29,7 @@ async def succeeded(session: Session[Transport], operation_id: str, wait_ms: int
     """Wait for an operation, as `Operations.wait` does."""
     path = path_of("operations", operation_id)
     found = await session.get(OperationShape, path)
-    found = await session.watch(found, path, while_=lambda one: one.state == "running", within_ms=wait_ms)
+    found = await session.watch(found, path, while_=lambda latest: latest.state == "running", within_ms=wait_ms)
     if found.state == "succeeded":
         return found
     problem = f"the operation on {found.subject} is {found.state}: {found.message or found.reason}"

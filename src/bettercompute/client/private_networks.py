@@ -87,7 +87,8 @@ class PrivateNetworks(Area[Transport]):
         idempotency_key: str | None = None,
     ) -> PrivateNetworkShape:
         """Change the title, and set or remove labels. With `replace`, all other labels are removed."""
-        body, target = given(title=title, set=labels, remove=remove, replace=replace), _target(name, owner, "labels")
+        body = given(title=title, set=labels, remove=remove, replace=replace)
+        target = _target(name, owner, "labels")
         return await self._session.once(PrivateNetworkShape, target, body, key=idempotency_key, method="PATCH")
 
     @call

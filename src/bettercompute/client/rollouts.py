@@ -84,9 +84,9 @@ class Rollouts(Area[Transport]):
         rollout = await self._session.watch(
             await self._session.get(RolloutShape, path),
             path,
-            while_=lambda one: one.state == "running",
+            while_=lambda latest: latest.state == "running",
             within_ms=wait_ms,
-            long_poll=lambda one, left_ms: {"since": one.revision, "wait_ms": min(left_ms, LONG_POLL_MS)},
+            long_poll=lambda latest, left_ms: {"since": latest.revision, "wait_ms": min(left_ms, LONG_POLL_MS)},
         )
         if rollout.state == "running":
             raise ApiError(f"rollout {rollout_id} is still running; it goes on", "timeout")

@@ -43,13 +43,14 @@ class Runs(Area[Transport]):
     @listing
     async def results(self, run: RunAnswer) -> AsyncGenerator[CommandShape]:
         """Wait until all commands have ended, and list them. If a node never responds, its command is unfinished."""
-        path, size = path_of("batches", run.batch_id), len(run.commands)
+        path = path_of("batches", run.batch_id)
+        size = len(run.commands)
         await self._session.watch(
             await self._session.get(Batch, path, size=size),
             path,
-            while_=lambda one: bool(one.open),  # the number of unfinished commands
+            while_=lambda last: bool(last.open),  # the number of unfinished commands
             within_ms=run.gives_up_after_ms + _GRACE_MS,
-            long_poll=lambda one, left_ms: {"since": one.cursor, "wait_ms": min(left_ms, LONG_POLL_MS), "size": size},
+            long_poll=lambda last, left_ms: {"since": last.cursor, "wait_ms": min(left_ms, LONG_POLL_MS), "size": size},
         )
         async for command in self._session.pages(CommandShape, "/v1/commands", batch_id=run.batch_id):
             yield command
@@ -67,11 +68,12 @@ class Runs(Area[Transport]):
     @call
     async def output(self, command_id: str, stream: Literal["stdout", "stderr"] = "stdout") -> bytes:
         """Return all that a script has written to one stream. Beyond 64 KiB, its node must be connected."""
-        path, data = path_of("commands", command_id, "output", stream), bytearray()
+        path = path_of("commands", command_id, "output", stream)
+        data = bytearray()
         while True:
             # One request for each chunk. Over a slow link, a single request would time out between two chunks.
-            chunk = range(len(data), len(data) + OUTPUT_PIECE_BYTES)
-            response = await self._session.send("GET", path, byte_range=chunk)
+            byte_range = range(len(data), len(data) + OUTPUT_PIECE_BYTES)
+            response = await self._session.send("GET", path, byte_range=byte_range)
             if not (content_range := response.headers.get("content-range")):  # a server or a proxy that ignores ranges
                 return response.content
             data += response.content

@@ -174,7 +174,7 @@ class Session(Generic[Transport]):
         supports long polling, `long_poll` builds the query from the last response and the milliseconds left.
         """
         backoff = Backoff(self.transport, within_ms=within_ms)
-        sleep = self._woken_by(getattr(found, "operation_id", None))
+        sleep = self._sleep_until_operation_ends(getattr(found, "operation_id", None))
         while while_(found):
             if long_poll:  # the API does the waiting
                 has_time = backoff.left_ms > 0
@@ -187,7 +187,7 @@ class Session(Generic[Transport]):
             found = marked(parse(type(found), response), replayed=getattr(found, "replayed", False))
         return found
 
-    def _woken_by(self, operation_id: str | None) -> Callable[[float], Awaitable[None]]:
+    def _sleep_until_operation_ends(self, operation_id: str | None) -> Callable[[float], Awaitable[None]]:
         """Return a `sleep` that returns early when the operation finishes. With an older API it is a plain sleep."""
         # Imported late: a program loads only the models that it uses.
         from bettercompute.models.operations import OperationShape
@@ -250,9 +250,9 @@ def path_of(*parts: str) -> str:
 def target_of(path: str, query: Mapping[str, object]) -> str:
     """Return a path with its query, in which None is left out."""
     pairs = [
-        (name, _query_value(one))
+        (name, _query_value(item))
         for name, value in given(**query).items()
-        for one in (value if isinstance(value, list | tuple) else [value])
+        for item in (value if isinstance(value, list | tuple) else [value])
     ]
     return f"{path}{'&' if '?' in path else '?'}{urlencode(pairs, errors='replace')}" if pairs else path
 

@@ -42,13 +42,13 @@ class Blocking:
 
     async def send(self, method: str, target: str, headers: Mapping[str, str], body: bytes | None) -> HttpResponse:
         """Send a request once, and return the whole response."""
-        with self._explained():
+        with self._translating_errors():
             return self._http.request(method, target, headers=headers, file=body, waits_for_limit=False)
 
     async def lines(self, target: str, headers: Mapping[str, str]) -> AsyncGenerator[str | HttpResponse]:
         """Yield the lines of a stream without line endings, or the error response if the status is not 200."""
         with (
-            self._explained(),
+            self._translating_errors(),
             self._http.stream("GET", target, headers=headers, waits_for_limit=False) as response,
         ):
             if response.status != 200:
@@ -85,7 +85,7 @@ class Blocking:
             Blocking.finish(items.aclose())
 
     @contextmanager
-    def _explained(self) -> Iterator[None]:
+    def _translating_errors(self) -> Iterator[None]:
         try:
             yield
         except HttpError as error:
@@ -112,14 +112,14 @@ class Asyncio:
 
     async def send(self, method: str, target: str, headers: Mapping[str, str], body: bytes | None) -> HttpResponse:
         """Send a request once, and return the whole response."""
-        with self._explained():
+        with self._translating_errors():
             return await _read_response(
                 await self._http.request(method, self.address + target, headers=headers, content=body)
             )
 
     async def lines(self, target: str, headers: Mapping[str, str]) -> AsyncGenerator[str | HttpResponse]:
         """Yield the lines of a stream without line endings, or the error response if the status is not 200."""
-        with self._explained():
+        with self._translating_errors():
             async with self._http.stream("GET", self.address + target, headers=headers) as response:
                 if response.status_code != 200:
                     yield await _read_response(response)
@@ -137,7 +137,8 @@ class Asyncio:
         await self._http.aclose()
 
     @contextmanager
-    def _explained(self) -> Iterator[None]:
+    def _translating_errors(self) -> Iterator[None]:
+        """Refuse a closed client or another event loop, and turn the errors of httpx into ours."""
         import asyncio
 
         import httpx

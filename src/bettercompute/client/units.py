@@ -45,4 +45,6 @@ def in_bytes(size: Size | None) -> int | None:
 
 def in_base64(data: str | bytes | None) -> str | None:
     """Return user data in base64, as the API expects it."""
-    return None if data is None else base64.b64encode(data.encode() if isinstance(data, str) else data).decode()
+    if data is None:
+        return None
+    return base64.b64encode(data.encode() if isinstance(data, str) else data).decode()

@@ -93,7 +93,8 @@ class Volumes(Area[Transport]):
         idempotency_key: str | None = None,
     ) -> PoolVolumeShape:
         """Change the title, and set or remove labels. With `replace`, all other labels are removed."""
-        body, target = given(title=title, set=labels, remove=remove, replace=replace), _target(name, owner, "labels")
+        body = given(title=title, set=labels, remove=remove, replace=replace)
+        target = _target(name, owner, "labels")
         return await self._session.once(PoolVolumeShape, target, body, key=idempotency_key, method="PATCH")
 
     @call
@@ -142,7 +143,7 @@ class Volumes(Area[Transport]):
             return accepted
         path = _target(accepted.volume_id, accepted.owner)
         volume = await self._session.watch(
-            accepted, path, while_=lambda one: one.state not in _SETTLED_STATES, within_ms=wait_ms
+            accepted, path, while_=lambda latest: latest.state not in _SETTLED_STATES, within_ms=wait_ms
         )
         if volume.state not in _SETTLED_STATES:
             problem = f"volume {volume.name} is still {volume.state}"

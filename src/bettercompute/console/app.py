@@ -64,8 +64,8 @@ class _Files(StaticFiles):
         name = self._file_of(path)
         response = await super().get_response(name, scope)
         response.headers.update(_SCREEN_HEADERS if name == "screen.html" else HEADERS)
-        if response.status_code == 200 and (kind := TYPES.get(Path(name).suffix)):
-            response.headers["content-type"] = kind
+        if response.status_code == 200 and (media_type := TYPES.get(Path(name).suffix)):
+            response.headers["content-type"] = media_type
         return response
 
 
@@ -81,17 +81,18 @@ class _PortalFiles(_Files):
 
         Browsers revalidate the page. It links to files under `static/VERSION/`, which they may cache for ever.
         """
-        request, name = Request(scope), _portal_file(path)
+        request = Request(scope)
+        name = _portal_file(path)
         if request.method not in {"GET", "HEAD"}:
             raise HTTPException(405)
-        async with self._reading:  # at the first visit, so that the server starts no slower
+        async with self._reading:  # read the assets at the first visit, so that they do not delay the server's start
             if self._assets is None:
                 self._assets = await asyncio.to_thread(read_assets, WEB)
             assets = self._assets
         folder = f"static/{assets.version}/"
         if name == _PORTAL_PAGE:
             page = self._page.replace("static/", folder).encode()
-            return _unless_cached(request, page, "text/html", _SCREEN_HEADERS | _etag(page))
+            return _body_or_304(request, page, "text/html", _SCREEN_HEADERS | _etag(page))
         if path.startswith(folder) and name in assets.compressed:
             return assets.response(name, accept_encoding=request.headers.get("accept-encoding", ""))
         # A tab that was opened before an upgrade asks for another version. It gets the current file, which
@@ -104,7 +105,8 @@ def _console_file(path: str) -> str:
     if path in {"terminal", "screen"}:
         return f"{path}.html"
     # The id of a node, and so the name of a machine, may have dots.
-    return path if Path(path).suffix and not path.startswith(("nodes/", "machines/")) else "index.html"
+    is_file = bool(Path(path).suffix) and not path.startswith(("nodes/", "machines/"))
+    return path if is_file else "index.html"
 
 
 def _portal_file(path: str) -> str:
@@ -134,30 +136,31 @@ def console_routes() -> list[BaseRoute]:
 
 def portal_routes(brand: Brand) -> list[BaseRoute]:
     """Return the routes of the customers' portal. All are below `/portal`, so a proxy can publish it alone."""
-    described = {
+    logo = brand.logo
+    brand_fields = {
         "name": brand.name,
-        "logo": "/portal/logo" if brand.logo else None,
+        "logo": "/portal/logo" if logo else None,
         "shop_url": brand.shop_url or None,
         "support_url": brand.support_url or None,
     }
     return [
         # The redirect names no host, because a proxy may have replaced the `Host` header.
         Route("/portal", lambda _: RedirectResponse("/portal/")),
-        _fixed("/portal/brand.json", json.dumps(described), "application/json", HEADERS),
-        _fixed("/portal/brand.css", style_sheet(brand.color), "text/css", HEADERS),
-        _fixed("/portal/icon", brand.icon(), SVG, _IMAGE_HEADERS),
-        *([_fixed("/portal/logo", brand.logo.content, brand.logo.media_type, _IMAGE_HEADERS)] if brand.logo else []),
+        _static_route("/portal/brand.json", json.dumps(brand_fields), "application/json", HEADERS),
+        _static_route("/portal/brand.css", style_sheet(brand.color), "text/css", HEADERS),
+        _static_route("/portal/icon", brand.icon(), SVG, _IMAGE_HEADERS),
+        *([_static_route("/portal/logo", logo.content, logo.media_type, _IMAGE_HEADERS)] if logo else []),
         Mount("/portal", _PortalFiles(), name="portal"),
     ]
 
 
-def _fixed(path: str, content: str | bytes, media_type: str, headers: dict[str, str]) -> Route:
+def _static_route(path: str, content: str | bytes, media_type: str, headers: dict[str, str]) -> Route:
     """Serve content that changes only with a restart. A browser that has it is not sent it again."""
     body = content.encode() if isinstance(content, str) else content
     tagged = headers | _etag(body)
 
     async def answer(request: Request) -> Response:
-        return _unless_cached(request, body, media_type, tagged)
+        return _body_or_304(request, body, media_type, tagged)
 
     return Route(path, answer)
 
@@ -166,7 +169,7 @@ def _etag(body: bytes) -> dict[str, str]:
     return {"etag": f'"{hashlib.sha256(body).hexdigest()[:32]}"'}
 
 
-def _unless_cached(request: Request, body: bytes, media_type: str, headers: dict[str, str]) -> Response:
+def _body_or_304(request: Request, body: bytes, media_type: str, headers: dict[str, str]) -> Response:
     if headers["etag"] in request.headers.get("if-none-match", ""):
         return Response(status_code=304, headers=headers)
     return Response(body, media_type=media_type, headers=headers)

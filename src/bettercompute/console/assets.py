@@ -47,7 +47,8 @@ class Assets:
 
 def read_assets(folder: Path) -> Assets:
     """Read and compress the scripts and style sheets below a folder."""
-    digest, compressed = hashlib.sha256(), {}
+    digest = hashlib.sha256()
+    compressed = {}
     for path in sorted(file for file in folder.rglob("*") if file.suffix in _TYPES):
         name, content = path.relative_to(folder).as_posix(), path.read_bytes()
         if not name.startswith("terminal/"):  # this folder has third-party code, which keeps its licence notices

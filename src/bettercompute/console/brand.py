@@ -72,11 +72,11 @@ def media_type_of(content: bytes) -> str:
         if pattern.match(content):
             return media_type
     try:
-        root = ET.fromstring(content).tag  # noqa: S314 - the provider's own file, and expat fetches nothing
+        root_tag = ET.fromstring(content).tag  # noqa: S314 - the provider's own file, and expat fetches nothing
     except ET.ParseError, LookupError, ValueError:  # the last two for an unknown encoding
-        root = ""
-    if root == "svg":
+        root_tag = ""
+    if root_tag == "svg":
         raise ValueError(f'browsers do not draw it; add xmlns="{_SVG_NAMESPACE}" to its <svg> element')
-    if root != f"{{{_SVG_NAMESPACE}}}svg":
+    if root_tag != f"{{{_SVG_NAMESPACE}}}svg":  # ElementTree writes a tag as {namespace}name
         raise ValueError("it is not a complete SVG, PNG, JPEG or WebP image; export it in one of these formats")
     return SVG

@@ -26,7 +26,7 @@ _TEXT_CONTRAST: Final = 4.6
 _SHAPE_CONTRAST: Final = 3.05
 # The background of a selected item is tinted with this share of `--act`.
 _TINT: Final = 0.1
-_STEPS: Final = 200
+_LIGHTNESS_STEPS: Final = 200
 
 
 def style_sheet(color: str) -> str:
@@ -65,11 +65,12 @@ def _nearest(color: _Color, fits: Callable[[_Color], bool], lightness_limit: flo
 
     def shade(step: int) -> _Color:
         red, green, blue = colorsys.hls_to_rgb(
-            hue, lightness + (lightness_limit - lightness) * step / _STEPS, saturation
+            hue, lightness + (lightness_limit - lightness) * step / _LIGHTNESS_STEPS, saturation
         )
         return round(red * 255), round(green * 255), round(blue * 255)
 
-    return next(filter(fits, map(shade, range(_STEPS + 1))))
+    shades = map(shade, range(_LIGHTNESS_STEPS + 1))
+    return next(filter(fits, shades))
 
 
 def _text_on(fill: _Color) -> _Color:

@@ -90,7 +90,7 @@ class AttestationController:
             reports = await attestation.due_reports(self._database, page_size=BATCH)
         if reports:
             await self._verify_reports(reports)
-        return BATCH in (len(updates), len(reports))
+        return len(updates) == BATCH or len(reports) == BATCH
 
     async def _restore_certificates(self, unknown: Sequence[UnknownSigner]) -> bool:
         """Recover certificates that a database restore lost, from the signatures that include them.
@@ -101,7 +101,8 @@ class AttestationController:
             return False
         authorities = rotation.trusted(await trust.keys(self._database), Purpose.NODE_CA)
         roots = [certificates.load_certificate(key.public_der) for key in authorities]
-        now_ms, restored = await controller_runs.now_ms(self._database), False
+        now_ms = await controller_runs.now_ms(self._database)
+        restored = False
         for signer in unknown:
             certificate = rules.signer_certificate(
                 signer.signature,
@@ -163,7 +164,7 @@ class AttestationController:
         statements = [report.statement for report in reports.values() if report.statement is not None]
 
         async def record(transaction: Transaction) -> frozenset[str]:
-            await hosts.note_reports(transaction, statements)
+            await hosts.note_reports(transaction, statements)  # marks the hosts for the instances controller
             return await attestation.record_reports(transaction, list(reports.values()))
 
         for node_id in await self._commit(record, alerts):
@@ -207,19 +208,14 @@ class UnknownSigner:
 
 def unknown_in_updates(due: Iterable[DueUpdate]) -> list[UnknownSigner]:
     """Return the command results whose signer is not in the database."""
-    return [
-        unknown
-        for item in due
-        if item.signature
-        and (
-            unknown := _unknown_signer(
-                item.node_id,
-                item.signature,
-                command_update_input(command_id=item.command_id, state=item.state, result=item.result),
-                item.chains_pem,
-            )
-        )
-    ]
+    found = []
+    for item in due:
+        if not item.signature:
+            continue
+        signed_bytes = command_update_input(command_id=item.command_id, state=item.state, result=item.result)
+        if unknown := _unknown_signer(item.node_id, item.signature, signed_bytes, item.chains_pem):
+            found.append(unknown)
+    return found
 
 
 def unknown_in_reports(due: Iterable[DueReport]) -> list[UnknownSigner]:
@@ -241,6 +237,7 @@ def unknown_in_reports(due: Iterable[DueReport]) -> list[UnknownSigner]:
 def _unknown_signer(
     node_id: str, signature: bytes, covered: bytes, chains_pem: Sequence[bytes]
 ) -> UnknownSigner | None:
+    """Return the signer, if the signature includes a certificate and its key is in none of the stored chains."""
     try:
         parsed = messages.Signature.FromString(signature)
     except DecodeError:

@@ -32,10 +32,11 @@ class BackupAuditsController:
         found = await stores.every(self._context.database, configured=self._context.backup_store)
         return await self._loop.run([store.name for store in found])
 
-    async def _step(self, name: str) -> bool:
+    async def _step(self, store_name: str) -> bool:
+        """Advance the due audits of one storage. Return whether there may be more."""
         context = self._context
-        if due := await backup_audits.claim_due(context.database, name, page_size=audits.BACKUPS_AT_ONCE):
-            store = await chains.store_named(context, context.database, name)
+        if due := await backup_audits.claim_due(context.database, store_name, page_size=audits.BACKUPS_AT_ONCE):
+            store = await chains.store_named(context, context.database, store_name)
             await audits.advance_audits(context, client_of(context, store), due)
         return bool(due)
 

@@ -43,9 +43,10 @@ class BackupDeletionsController:
     async def reconcile(self) -> bool:
         """Delete a batch. Return whether there may be more."""
         claimed = await backups.claim_unwanted(self._context.database, page_size=_BACKUPS_PER_RUN)
-        return any(await asyncio.gather(*map(self._try, claimed)))
+        made_progress = await asyncio.gather(*map(self._try_to_delete, claimed))
+        return any(made_progress)
 
-    async def _try(self, backup: Backup) -> bool:
+    async def _try_to_delete(self, backup: Backup) -> bool:
         try:
             await self._delete_some(backup)
         except BetterComputeError as error:
@@ -57,7 +58,8 @@ class BackupDeletionsController:
     async def _delete_some(self, backup: Backup) -> None:
         database = self._context.database
         store = await chains.store_named(self._context, database, backup.store)
-        client, parts_left = client_of(self._context, store), list(backup.parts)
+        client = client_of(self._context, store)
+        parts_left = list(backup.parts)
         # Delete the manifest first, so that no scan adopts a half-deleted backup.
         await client.delete(store.manifest_name(backup.backup_id))
         # `backup.parts` is the number of remaining parts of each disk. Deleting from the end keeps that count valid.
@@ -68,9 +70,9 @@ class BackupDeletionsController:
         for disk_number, part in islice(positions, _PARTS_PER_BACKUP):
             names.append(store.part_name(backup.backup_id, disk_number, part))
             parts_left[disk_number] = part
-        for outcome in await asyncio.gather(*map(client.delete, names), return_exceptions=True):
-            if outcome is not None:
-                raise outcome
+        for error in await asyncio.gather(*map(client.delete, names), return_exceptions=True):
+            if error is not None:
+                raise error
         if any(parts_left):
             await backups.set_parts_left(database, backup.backup_id, parts_left)
             return

@@ -32,25 +32,28 @@ class BackupPlansController:
         # `places` limits the concurrent backups per host to the number of bulk commands that a host runs at once.
         # A further backup would wait in the host's queue, and block other work on its instance meanwhile.
         # The values are backup ids under `verified`, and instance ids under the other keys.
-        subjects = {
+        ids_by_step = {
             "verified": await backups.verified_lately(database, page_size=_PAGE),
             "ended": await backup_plans.to_finish(database, page_size=_PAGE),
             "expired": await expiry.list_due(database, page_size=_PAGE),
             "due": await backup_plans.to_begin(database, places=BULK_CREDITS, page_size=_PAGE),
         }
-        more = await self._loop.run([f"{what}/{key}" for what, keys in subjects.items() for key in keys])
-        overdue = await database.retrying(partial(schedule.announce_overdue, self._context, page_size=_PAGE))
-        return overdue == _PAGE or (more and any(len(keys) == _PAGE for keys in subjects.values()))
+        subjects = [f"{step}/{key}" for step, ids in ids_by_step.items() for key in ids]
+        made_progress = await self._loop.run(subjects)
+        overdue_count = await database.retrying(partial(schedule.announce_overdue, self._context, page_size=_PAGE))
+        has_full_page = any(len(ids) == _PAGE for ids in ids_by_step.values())
+        return overdue_count == _PAGE or (made_progress and has_full_page)
 
     async def _step(self, subject: str) -> bool:
-        what, _, key = subject.partition("/")
-        if what == "due":
+        """Take the step that a subject such as `due/ID` names. Return True, so that `reconcile` sees the progress."""
+        step, _, key = subject.partition("/")
+        if step == "due":
             await schedule.begin(self._context, key)
-        elif what == "expired":
+        elif step == "expired":
             await self._context.database.retrying(partial(expiry.remove_expired, self._context, instance_id=key))
-        elif what == "ended":
+        elif step == "ended":
             await self._context.database.retrying(partial(schedule.finish, self._context, instance_id=key))
-        else:
+        else:  # "verified"
             await self._context.database.retrying(partial(verification.finish, self._context, backup_id=key))
         return True
 

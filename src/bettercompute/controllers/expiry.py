@@ -54,7 +54,7 @@ class ExpiryController:
             await commands.notify_finished(transaction, command_ids=[command_id for _, command_id in expired])
             return len(expired)
 
-        expired = await self._database.retrying(work)
-        if expired:
-            log.info("commands expired", commands=expired)
-        return expired == BATCH
+        expired_count = await self._database.retrying(work)
+        if expired_count:
+            log.info("commands expired", commands=expired_count)
+        return expired_count == BATCH

@@ -48,6 +48,7 @@ _SECURITY_EVENTS: Final = tuple(
 )
 # An old value would look healthy, so a gauge disappears if it cannot be read for this long.
 _VALUE_AGE_MS_MAX: Final = 180_000
+_NO_LEASE: Final = -math.inf
 
 
 class FleetMetrics(Collector):
@@ -55,7 +56,7 @@ class FleetMetrics(Collector):
 
     def __init__(self, registry: CollectorRegistry, *, clock: Clock) -> None:
         self._clock = clock
-        self._leads_until_ms = -math.inf
+        self._leads_until_ms = _NO_LEASE
         # For each metric name: the monotonic time of the reading, and the values by label value.
         self._gauges: dict[str, tuple[int, Mapping[str, float]]] = {}
         Gauge(
@@ -87,7 +88,7 @@ class FleetMetrics(Collector):
 
     def stand_by(self) -> None:
         """Stop exporting the gauges, and forget their values."""
-        self._leads_until_ms = -math.inf
+        self._leads_until_ms = _NO_LEASE
         self._gauges.clear()
 
     def set(self, name: str, values: Mapping[str, float]) -> None:

@@ -48,12 +48,12 @@ class FailoverController:
         if has_failover:
             for node_id in await stored_fences.list_hosts_to_fence(self._database, offline_ms=fence.OFFLINE_MS):
                 await self._database.retrying(partial(fences.begin, self._context, node_id=node_id))
-        more = await self._fences.run()
+        has_more_to_fence = await self._fences.run()
         # A fence is open until it is lifted. `is_busy`: the loop has found a running fence workflow.
         open_fences = await stored_fences.list_unlifted(self._database) if self._fences.is_busy else []
         self.interval_ms = _poll_interval_ms(open_fences, has_failover=has_failover)
         has_more_to_place = await self._place_if_due(open_fences)
-        return more or has_more_to_place
+        return has_more_to_fence or has_more_to_place
 
     async def _place_if_due(self, open_fences: list[Fence]) -> bool:
         """Place VMs and step their restarts, if the set of `FENCED` fences has changed or the next attempt is due.
@@ -68,16 +68,17 @@ class FailoverController:
         has_more_to_place = await self._place(sorted({open_fence.node_id for open_fence in open_fences}))
         has_more_to_restart = await self._restarts.run()
         has_more_to_delete = await self._finish_deletions(sorted({open_fence.node_id for open_fence in fenced}))
-        more = has_more_to_place or has_more_to_restart or has_more_to_delete
+        has_more = has_more_to_place or has_more_to_restart or has_more_to_delete
         self._fenced_at_last_placement = fenced
-        self._placement_due_ms = 0 if more else clock.monotonic_ms() + IDLE_INTERVAL_MS
-        return more
+        self._placement_due_ms = 0 if has_more else clock.monotonic_ms() + IDLE_INTERVAL_MS
+        return has_more
 
     async def _place(self, node_ids: list[str]) -> bool:
         """Place the VMs of fenced hosts, starting with those that should run. Return whether work is left."""
         stranded = [vm for node_id in node_ids for vm in await failover.list_fenced_vms(self._database, node_id)]
         stranded.sort(key=failover.restart_sort_key)
-        if await self._vms_to_run.run([vm.instance_id for vm in stranded if failover.should_run(vm)]):
+        has_more_to_run = await self._vms_to_run.run([vm.instance_id for vm in stranded if failover.should_run(vm)])
+        if has_more_to_run:
             return True
         # Before stopped VMs are placed, reserve the hosts that a VM which should run may still need.
         for node_id in node_ids:
@@ -91,10 +92,11 @@ class FailoverController:
 
     async def _finish_deletions(self, node_ids: list[str]) -> bool:
         """End the deleted VMs of fenced hosts. Return whether work is left."""
-        found = [await failover.list_unconfirmed_deletions(self._database, node_id) for node_id in node_ids]
-        return await self._deleted_vms.run([instance_id for of_host in found for instance_id in of_host])
+        ids_per_host = [await failover.list_unconfirmed_deletions(self._database, node_id) for node_id in node_ids]
+        return await self._deleted_vms.run([instance_id for ids in ids_per_host for instance_id in ids])
 
     async def _finish_deletion(self, instance_id: str) -> bool:
+        """End one deleted VM. Return False, as `_restart` does."""
         await self._database.retrying(partial(failover.finish_deletion, self._context, instance_id=instance_id))
         return False
 

@@ -37,7 +37,7 @@ _INTERVAL_MS = 10_000
 _LEASE_MS = 3 * _INTERVAL_MS
 _RESIGN_S = 1
 # An event's timestamp is that of its INSERT, but it is visible only after the commit. So counting lags by this much.
-_COMMIT_MS = 10_000
+_COMMIT_LAG_MS = 10_000
 # How far back a new leader counts events. After a long time without a leader, as after a database restore, counting
 # all of them would show a burst that did not happen.
 _CATCH_UP_MS_MAX = 600_000
@@ -73,21 +73,23 @@ class FleetMetricsController:
         # This process's name in the leader lease.
         self._holder = holder
         # Returns this server's certificates, by their value of the metric's `what` label.
-        self._authorities = authorities
+        self._read_certificates = authorities
 
     async def reconcile(self) -> bool:
-        """Renew the leader lease, count the events since the last renewal by any worker, and set the gauges."""
+        """Renew the leader lease, count the events since the last renewal by any worker, and set the gauges.
+
+        Return False, because a run leaves no work for the next.
+        """
         # Read the clock before renewing, so that the lease expires locally before another worker can take it.
         requested_ms = self._clock.monotonic_ms()
         renewal = await leadership.renew(self._database, name=self.name, holder=self._holder, lease_ms=_LEASE_MS)
-        if renewal is None:
+        if renewal is None:  # another worker leads
             self._metrics.stand_by()
             return False
         self._metrics.lead(until_ms=requested_ms + _LEASE_MS)
         after_ms = max(renewal.previous_ms, renewal.now_ms - _CATCH_UP_MS_MAX)
-        self._metrics.count(
-            await store.events(self._database, after_ms=after_ms - _COMMIT_MS, until_ms=renewal.now_ms - _COMMIT_MS)
-        )
+        until_ms = renewal.now_ms - _COMMIT_LAG_MS
+        self._metrics.count(await store.events(self._database, after_ms=after_ms - _COMMIT_LAG_MS, until_ms=until_ms))
         for name, states, read in (
             (telemetry.METRIC_NODES, _NODE_STATES, nodes.state_counts),
             (telemetry.METRIC_COMMANDS_OPEN, _COMMAND_STATES, store.open_commands),
@@ -116,7 +118,8 @@ class FleetMetricsController:
         states = Counter(_gateway_state(live=gateway.live, draining=gateway.draining) for gateway in gateways)
         self._metrics.set(telemetry.METRIC_GATEWAYS, _with_zeros(_GATEWAY_STATES, states))
         left_ms = {
-            what: certificates.not_after_ms(certificate) - now_ms for what, certificate in self._authorities().items()
+            what: certificates.not_after_ms(certificate) - now_ms
+            for what, certificate in self._read_certificates().items()
         }
         # For `gateway`, report the certificate that expires first: this server's, or that of any live gateway.
         for gateway in gateways:

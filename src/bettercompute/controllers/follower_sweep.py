@@ -38,12 +38,13 @@ class FollowerSweep:
         self._due_ms: int | None = None
         self._page: Sequence[str] = ()
         self._active: dict[str, StoredRollout] = {}
-        self._unchanged = 0
+        self._unchanged_count = 0
         """How many followers have been compared with the current page, and need no change."""
 
     async def run(self) -> None:
         """Compare the next pages, if they are due. Stop after a page with changes, since storing them is slow."""
-        now_ms, database = self._context.world.clock.monotonic_ms(), self._context.database
+        now_ms = self._context.world.clock.monotonic_ms()
+        database = self._context.database
         if self._due_ms is not None and now_ms < self._due_ms:
             return
         self._due_ms = now_ms + PAGE_EVERY_MS
@@ -53,14 +54,17 @@ class FollowerSweep:
         if not self._active:
             return
         for _ in range(max(1, COMPARISONS_PER_RUN // len(self._active))):
+            # Continue after the previous page. If that was the fleet's last, begin again.
             after = self._page[-1] if len(self._page) == PAGE_NODES else ""
             self._page = await followers.fleet_page(database, after=after, page_size=PAGE_NODES)
-            self._unchanged = 0
+            self._unchanged_count = 0
             await self._loop.run(sorted(self._active))
-            if len(self._page) < PAGE_NODES or self._unchanged < len(self._active):
+            is_last_page = len(self._page) < PAGE_NODES
+            if is_last_page or self._unchanged_count < len(self._active):
                 return
 
     async def _update(self, rollout_id: str) -> bool:
+        """Compare one follower with the current page. Return False: `run` decides whether to go on."""
         # Nothing is locked unless something has changed.
         found = await compare(self._context.database, self._active[rollout_id], self._page)
         if node_ids := [*found.arriving, *found.leaving]:  # newly matching, and no longer matching
@@ -68,5 +72,5 @@ class FollowerSweep:
                 partial(update_nodes, self._context, rollout_id=rollout_id, node_ids=node_ids)
             )
         else:
-            self._unchanged += 1
+            self._unchanged_count += 1
         return False

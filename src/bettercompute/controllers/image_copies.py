@@ -24,11 +24,10 @@ __all__: list[str] = []
 
 _log = structlog.get_logger("bettercompute.controllers.image_copies")
 
-# Copies reviewed per run. Few, because checking whether an old image build is in use
-# reads the specs of all instances.
-_REVIEWED: Final = 8
+# Few, because checking whether an old image build is in use reads the specs of all instances.
+_REVIEWS_PER_RUN: Final = 8
 # The deletions are concurrent, so a run ends within its time limit even if the store answers nothing.
-_PARTS: Final = 32
+_PARTS_PER_RUN: Final = 32
 
 
 class ImageCopiesController:
@@ -43,9 +42,9 @@ class ImageCopiesController:
     async def reconcile(self) -> bool:
         """Do a batch. Return whether there may be more."""
         database = self._context.database
-        reviewed = await image_copies.review_retention(database, page_size=_REVIEWED)
+        reviewed = await image_copies.review_retention(database, page_size=_REVIEWS_PER_RUN)
         if (copy := await image_copies.claim_next_to_delete(database)) is None:
-            return reviewed == _REVIEWED
+            return reviewed == _REVIEWS_PER_RUN
         try:
             await self._delete_some(copy)
         except BetterComputeError as error:
@@ -56,11 +55,12 @@ class ImageCopiesController:
     async def _delete_some(self, copy: Copy) -> None:
         database = self._context.database
         store = await chains.store_named(self._context, database, copy.store)
-        client, parts = client_of(self._context, store), range(copy.deleted_parts, copy.part_count)[:_PARTS]
+        client = client_of(self._context, store)
+        parts = range(copy.deleted_parts, copy.part_count)[:_PARTS_PER_RUN]
         deletions = (client.delete(copy.part_name(store, part)) for part in parts)
-        for outcome in await asyncio.gather(*deletions, return_exceptions=True):
-            if outcome is not None:
-                raise outcome
+        for error in await asyncio.gather(*deletions, return_exceptions=True):
+            if error is not None:
+                raise error
         if parts:
             await image_copies.set_deleted_parts(database, copy.upload_id, parts.stop)
             return

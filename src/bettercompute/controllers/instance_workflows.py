@@ -50,7 +50,10 @@ class WorkflowLoop:
         types: Mapping[str, engine.TakeStep],
         lock_subject: engine.LockSubject | None = None,
     ) -> None:
-        self._database, self._types, self.is_busy = context.database, types, False
+        self._database = context.database
+        self._types = types
+        self.is_busy = False
+        """Whether the last run found a running workflow."""
         self._take_step = partial(engine.take_step, context, types=types, lock_subject=lock_subject)
         self._loop = SubjectLoop(controller, step=self._step, report=self._report, world=context.world)
 
@@ -74,7 +77,7 @@ class InstanceWorkflowsController:
 
     def __init__(self, context: ServiceContext) -> None:
         self._context = context
-        self._loop = WorkflowLoop(NAME, context, _TYPES)
+        self._backups_and_migrations = WorkflowLoop(NAME, context, _TYPES)
         self._orders = WorkflowLoop(NAME, context, {orders.TYPE: orders.take_step}, orders.lock)
         self._terminations = WorkflowLoop(NAME, context, {termination.TYPE: termination.take_step}, termination.lock)
         self._drains = SubjectLoop(
@@ -87,8 +90,8 @@ class InstanceWorkflowsController:
 
     async def reconcile(self) -> bool:
         """Take a step in each running workflow. Return whether one can take another at once."""
-        more = await self._loop.run()
-        more |= await self._orders.run()
-        more |= await self._terminations.run()
-        self.interval_ms = _BUSY_INTERVAL_MS if self._loop.is_busy else _IDLE_INTERVAL_MS
-        return more or await self._drains.run(await stored_drains.due(self._context.database))
+        has_more = await self._backups_and_migrations.run()
+        has_more |= await self._orders.run()
+        has_more |= await self._terminations.run()
+        self.interval_ms = _BUSY_INTERVAL_MS if self._backups_and_migrations.is_busy else _IDLE_INTERVAL_MS
+        return has_more or await self._drains.run(await stored_drains.due(self._context.database))

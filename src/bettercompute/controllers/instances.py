@@ -44,6 +44,9 @@ _HOSTS_MAX: Final = 100_000
 # Steps overlap, so that this process can work on one host while it waits for another host's query.
 _HOSTS_AT_ONCE: Final = 3
 _TYPES: Final = {floating_addresses.TYPE: floating_addresses.resume}
+# A step returns one of these to `SubjectLoop`. After `_MORE_WORK`, the controller runs again at once.
+_MORE_WORK: Final = True
+_NO_MORE_WORK: Final = False
 
 
 class InstancesController:
@@ -56,7 +59,7 @@ class InstancesController:
         self._context = context
         report = partial(hosts.report_failure, context.database)
         at_once = min(_HOSTS_AT_ONCE, context.database.pool_size // 3)  # requests share the pool
-        self._hosts = SubjectLoop(NAME, step=self._step, report=report, world=context.world, at_once=at_once)
+        self._hosts = SubjectLoop(NAME, step=self._step_host, report=report, world=context.world, at_once=at_once)
         self._blocks = SubjectLoop(NAME, step=self._step_block, report=_only_log, world=context.world)
         self._announcers = SubjectLoop(NAME, step=self._step_announcers, report=_only_log, world=context.world)
         self._firewalls = SubjectLoop(NAME, step=self._step_firewall, report=_only_log, world=context.world)
@@ -78,56 +81,53 @@ class InstancesController:
             await self._context.database.retrying(firewall_sources.schedule_host_spec_updates)
         # A block is a null route of an IP prefix.
         blocked = await stored_blocks.due(self._context.database, page_size=_HOSTS_MAX)
-        more = await self._blocks.run(list(map(str, blocked)))
+        has_more = await self._blocks.run(list(map(str, blocked)))
         # This step covers all null routes at once, so its subject is only a name for the log.
-        more |= await self._announcers.run(["null routes"])
-        updated = await firewalls.claim_update(self._context.database, for_ms=firewall_updates.RETRY_MS)
-        more |= await self._firewalls.run(updated)
-        more |= await self._checks.run(await host_checks.list_leftover_resources(self._context.database))
-        more |= await self._hosts.run(await room.marked(self._context.database, limit=_HOSTS_MAX))
+        has_more |= await self._announcers.run(["null routes"])
+        firewall_ids = await firewalls.claim_update(self._context.database, for_ms=firewall_updates.RETRY_MS)
+        has_more |= await self._firewalls.run(firewall_ids)
+        has_more |= await self._checks.run(await host_checks.list_leftover_resources(self._context.database))
+        has_more |= await self._hosts.run(await room.marked(self._context.database, limit=_HOSTS_MAX))
         unsettled = await stored_clusters.list_unsettled_booking_ids(self._context.database, page_size=_HOSTS_MAX)
-        more |= await self._clusters.run(unsettled)
+        has_more |= await self._clusters.run(unsettled)
         # Floating IP addresses are stepped after the hosts, which may just have released one. They are stepped in this
         # controller so that no backup or migration delays their failover.
-        more |= await self._addresses.run()
+        has_more |= await self._addresses.run()
         # Release 0.3.0 stored requests in the row of the floating IP address. Turn these into workflows.
         due = await stored_addresses.due(self._context.database, page_size=_HOSTS_MAX)
-        more |= await self._legacy_address_requests.run(list(map(str, due)))
-        return (
-            await self._contests.run(
-                await contest_endings.list_instances_to_clear(self._context.database, page_size=_HOSTS_MAX)
-            )
-            or more
-        )
+        has_more |= await self._legacy_address_requests.run(list(map(str, due)))
+        contested = await contest_endings.list_instances_to_clear(self._context.database, page_size=_HOSTS_MAX)
+        has_more |= await self._contests.run(contested)
+        return has_more
 
     async def _step_firewall(self, firewall_id: str) -> bool:
         await self._context.database.retrying(
             partial(firewall_updates.take_step, self._context, firewall_id=firewall_id)
         )
-        return True
+        return _MORE_WORK
 
     async def _step_check(self, subject: str) -> bool:
         """Remove a resource, such as a test VM, that a full check of a host has left behind."""
         await self._context.database.retrying(partial(checks.remove_leftover, self._context, subject=subject))
-        return False
+        return _NO_MORE_WORK
 
     async def _step_contest(self, instance_id: str) -> bool:
         """Clear the `contested` flag of an instance's IP addresses once their previous hosts have released them."""
         await self._context.database.retrying(
             partial(contest_endings.clear_contested_flags, self._context, instance_id=instance_id)
         )
-        return False
+        return _NO_MORE_WORK
 
     async def _step_cluster(self, booking_id: str) -> bool:
         await self._context.database.retrying(
             partial(clusters.mark_ready_or_roll_back, self._context, booking_id=booking_id)
         )
-        return False
+        return _NO_MORE_WORK
 
     async def _step_block(self, prefix: str) -> bool:
         step = partial(address_blocks.take_step, self._context, prefix=ip_network(prefix))
         await self._context.database.retrying(step)
-        return False
+        return _NO_MORE_WORK
 
     async def _step_announcers(self, _: str) -> bool:
         """Store the changes to the null routes that each host announces over BGP."""
@@ -135,19 +135,19 @@ class InstancesController:
             await self._context.database.retrying(
                 partial(block_announcers.store_route_changes, node_id=node_id, changes=changes)
             )
-        return False
+        return _NO_MORE_WORK
 
     async def _step_address(self, prefix: str) -> bool:
         await floating_addresses.take_step(self._context, ip_network(prefix))
-        return False
+        return _NO_MORE_WORK
 
-    async def _step(self, node_id: str) -> bool:
+    async def _step_host(self, node_id: str) -> bool:
         async def work(transaction: Transaction) -> None:
             await query_plans.use_generic(transaction)
             await hosts.reconcile(self._context, transaction, node_id)
 
         await self._context.database.retrying(work)
-        return False
+        return _NO_MORE_WORK
 
 
 async def _only_log(_subject: str, _error: str) -> None:

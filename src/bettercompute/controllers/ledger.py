@@ -37,11 +37,11 @@ class LedgerController:
     async def reconcile(self) -> bool:
         """Do one page of work. Return whether there may be more."""
         database = self._context.database
-        if await database.retrying(metering.catch_up):
+        has_more_to_meter = await database.retrying(metering.catch_up)
+        if has_more_to_meter:
             return True
-        return days.is_due(await ledger.state(database)) and await database.retrying(
-            partial(days.close_page, self._context)
-        )
+        has_day_to_close = days.is_due(await ledger.state(database))
+        return has_day_to_close and await database.retrying(partial(days.close_page, self._context))
 
 
 class TrafficController:
@@ -57,7 +57,9 @@ class TrafficController:
 
     async def reconcile(self) -> bool:
         """Check one page of customers. Return whether there are more."""
-        context, first, changed = self._context, self._first, 0
+        context = self._context
+        first = self._first
+        changed = 0
         checked = await context.database.retrying(partial(throttle.check_page, context, first=first))
         # Advance the cursor before changing throttles, so that a page that keeps failing cannot block later pages.
         self._first = checked.following or ""
@@ -69,7 +71,7 @@ class TrafficController:
                 )
                 changed += await context.database.retrying(update_throttle)
             if changed == _THROTTLES_MAX:
-                self._first = first
+                self._first = first  # the next run checks this page again, for the remaining throttles
                 return True
         return checked.following is not None
 
@@ -94,7 +96,7 @@ class SpendingController:
 
     async def _step(self, name: str) -> bool:
         await self._context.database.retrying(partial(spending.enforce_limit, self._context, name=name))
-        return False
+        return False  # no further step is due at once
 
     async def _report(self, name: str, error: str) -> None:
         """Do nothing: the loop has logged it."""

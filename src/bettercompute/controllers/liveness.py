@@ -103,7 +103,8 @@ class LivenessController:
         A run must be short however many nodes are lost, because a long time between two runs counts as an outage.
         """
         watch = await self._record_run()
-        after, self._after = self._after, ""
+        after = self._after
+        self._after = ""  # the next run begins at the first page, unless this run finishes a full one
         if rules.in_grace(watch, monotonic_ms=self._world.clock.monotonic_ms()):
             return False
         overdue = await store.overdue(

@@ -29,6 +29,7 @@ PAUSE_BETWEEN_BATCHES_MS = 10
 RUN_TIMEOUT_MS = 60_000
 # The least time between the starts of two runs. It is short because each wave of a rollout may wait for it.
 POKE_GAP_MS = 10
+_NOT_POKED = math.inf
 
 
 class Controller(Protocol):
@@ -59,20 +60,20 @@ class ControllerLoop:
         self.last_error: str | None = None
         self._world = world
         self._poked = asyncio.Event()
-        self._gap_ms = math.inf
-        """The smallest `gap_ms` that was passed to `poke` since the last run began. Infinite: no poke."""
+        self._poke_gap_ms = _NOT_POKED
+        """The smallest `gap_ms` that was passed to `poke` since the last run began."""
         self._backoff_ms = 0
 
     def poke(self, *, gap_ms: int = POKE_GAP_MS) -> None:
         """Request a run, no sooner than `gap_ms` after the last one began. All requests until then share that run."""
-        if gap_ms < self._gap_ms:
-            self._gap_ms = gap_ms
+        if gap_ms < self._poke_gap_ms:
+            self._poke_gap_ms = gap_ms
             self._poked.set()
 
     async def run(self) -> None:
         """Run for ever. After an error, log it and wait before the next run."""
         while True:
-            self._gap_ms = math.inf
+            self._poke_gap_ms = _NOT_POKED
             began_s = asyncio.get_running_loop().time()
             more = await self.once()
             await self._pause(more=more, began_s=began_s)
@@ -108,9 +109,9 @@ class ControllerLoop:
         pause_ms = PAUSE_BETWEEN_BATCHES_MS if more else self.controller.interval_ms
         due_s = asyncio.get_running_loop().time() + pause_ms / 1000
         with contextlib.suppress(TimeoutError):
-            while True:  # each poke may bring the run forward
+            while True:  # only the timeout ends the pause, and each poke may bring it forward
                 self._poked.clear()
-                async with asyncio.timeout_at(min(due_s, began_s + self._gap_ms / 1000)):
+                async with asyncio.timeout_at(min(due_s, began_s + self._poke_gap_ms / 1000)):
                     await self._poked.wait()
 
 

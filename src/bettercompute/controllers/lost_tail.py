@@ -59,7 +59,7 @@ class LostCommitsController:
         step = partial(scan.take_step, self._context, name=pool, asked_by=_ACTOR)
         if problem := await self._context.database.retrying(step):
             raise Unavailable(problem)  # so that the loop backs off
-        return False
+        return False  # the scan's next step can wait for the next run
 
 
 async def _only_log(_pool: str, _error: str) -> None:

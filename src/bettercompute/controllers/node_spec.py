@@ -90,12 +90,13 @@ class NodeSpecController:
         page = await specs.overtaken(self._database, after=self._after, page_size=BATCH)
         for node_id in page:
             await self._database.retrying(partial(self._reconcile_node, node_id=node_id))
-        full = len(page) == BATCH
-        self._after = page[-1] if full else ""
-        if self._signing is None:
-            return full
-        more = [await self._sign_unsigned(), await self._sign_with_new_root(), await self._sign_expired(self._signing)]
-        return full or any(more)
+        has_more = len(page) == BATCH
+        self._after = page[-1] if has_more else ""
+        if self._signing is not None:
+            has_more |= await self._sign_unsigned()
+            has_more |= await self._sign_with_new_root()
+            has_more |= await self._sign_expired(self._signing)
+        return has_more
 
     async def _sign_unsigned(self) -> bool:
         """Sign one page of specs that have no signature. Return whether there may be more.

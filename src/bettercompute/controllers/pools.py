@@ -19,6 +19,8 @@ NAME: Final = "pools"
 # It also runs when a disk changes, and when a command ends.
 _INTERVAL_MS: Final = 2_000
 _BATCH: Final = 200
+# A step returns this to `SubjectLoop`, so that the controller does not run again at once for its subject.
+_NO_MORE_WORK: Final = False
 
 
 class PoolsController:
@@ -34,17 +36,18 @@ class PoolsController:
 
     async def reconcile(self) -> bool:
         """Take a step for each pool and disk that is due. Return whether there may be more."""
-        names, disk_ids = await pool_disks.list_due_pools_and_disks(self._context.database, page_size=_BATCH)
-        more = await self._pools.run(names)
-        return await self._disks.run(disk_ids) or more
+        pool_names, disk_ids = await pool_disks.list_due_pools_and_disks(self._context.database, page_size=_BATCH)
+        has_more_pools = await self._pools.run(pool_names)
+        has_more_disks = await self._disks.run(disk_ids)
+        return has_more_pools or has_more_disks
 
     async def _step_pool(self, name: str) -> bool:
         await self._context.database.retrying(partial(reconciler.reconcile_pool, self._context, name=name))
-        return False
+        return _NO_MORE_WORK
 
     async def _step_disk(self, disk_id: str) -> bool:
         await self._context.database.retrying(partial(reconciler.reconcile_disk, self._context, disk_id=disk_id))
-        return False
+        return _NO_MORE_WORK
 
 
 async def _only_log(_subject: str, _error: str) -> None:

@@ -125,5 +125,5 @@ class RetentionController:
             )
         if any(removed.values()):
             log.info("removed old rows", **removed)
-        batches = {"rollouts": ROLLOUTS_BATCH, "bookings": INSTANCES_BATCH, "instances": INSTANCES_BATCH}
-        return any(count >= batches.get(kind, BATCH) for kind, count in removed.items())
+        batch_sizes = {"rollouts": ROLLOUTS_BATCH, "bookings": INSTANCES_BATCH, "instances": INSTANCES_BATCH}
+        return any(count >= batch_sizes.get(kind, BATCH) for kind, count in removed.items())

@@ -72,22 +72,26 @@ class Clocks:
 
 async def keep_clocks(context: ServiceContext, transaction: Transaction, rollout: StoredRollout) -> Clocks:
     """Ask whether a locked rollout may go on, and stop or start its clocks accordingly."""
-    rollout_id, command_kinds = rollout.rollout_id, _KINDS_SENT.get(rollout.type, (rollout.kind,))
+    rollout_id = rollout.rollout_id
+    command_kinds = _KINDS_SENT.get(rollout.type, (rollout.kind,))
     # `leader` is the operator who last started, paused or resumed the rollout.
     verdict = await may_continue(transaction, actor=rollout.leader, kinds=command_kinds, restored=rollout.restored)
     if rollout.reason == RIGHTS_LOST and not rollout.restored:
-        # A pause alone would let a machine that waits to boot go on to its wipe.
+        # The rollout was paused because its leader has lost the rights for it. A pause alone would let a machine that
+        # waits to boot go on to its wipe.
         verdict = Cancel(RIGHTS_LOST, rollout.message)
     pauses = () if verdict is None else holding(await dispatch_pauses.in_force(transaction), command_kinds)
     # When the clocks were stopped (None: they are running), and when they were last started again.
     stopped_at_ms, started_at_ms = await dispatch_pauses.rollout_clocks(transaction, rollout_id=rollout_id)
-    if pauses or (rollout.restored and rollout.state != RolloutState.CANCELLED):
+    must_wait = bool(pauses) or (rollout.restored and rollout.state != RolloutState.CANCELLED)
+    if must_wait:
         if stopped_at_ms is None:
             since_ms = min((pause.paused_at_ms for pause in pauses), default=rollout.now_ms)
             await dispatch_pauses.stop_clocks(transaction, rollout_id=rollout_id, since_ms=since_ms)
         return Clocks(pause=next(iter(pauses), None), paused_until_ms=rollout.now_ms, verdict=verdict)
     if stopped_at_ms is None:
         return Clocks(pause=None, paused_until_ms=started_at_ms, verdict=verdict)
+    # The wait has just ended.
     await dispatch_pauses.start_clocks(transaction, rollout_id=rollout_id)
     if rollout.type in ON_MACHINES:
         await machine_steps.postpone(context, transaction, rollout, stopped_at_ms=stopped_at_ms)
