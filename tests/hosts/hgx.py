@@ -10,7 +10,7 @@ It refuses what nvidia-smi's manual and the reports of owners say that the drive
 All state is in files, because it serves several processes: `python hgx.py FOLDER PROGRAM ARGUMENTS` is `nvidia-smi` or
 `systemctl`. A file in `gpus/ADDRESS/` makes something go wrong: `hangs`, `crashes`, `lost`, `remap-failed`,
 `uncorrected`, `link-down`, `braked`, `capped`, `narrow`, `refuses-reset`, `reset-hangs`, `requires-reset`,
-`remap-pending`, `remaps-used-up`, `sram-threshold`. `field-N` has the value of NVML's field N.
+`remap-pending`, `remaps-used-up`, `sram-threshold`, `serial-unreadable`. `field-N` has the value of NVML's field N.
 `pids/PID` names the device on which NVML lists a process. `slow_nvml` makes any call slow.
 """
 
@@ -309,6 +309,8 @@ class Nvml:
         return values
 
     def nvmlDeviceGetSerial(self, gpu):
+        if gpu in ADDRESSES and self._machine.has(gpu, "serial-unreadable"):
+            self._fail("CORRUPTED_INFOROM")
         return f"165000000000{ADDRESSES.index(gpu)}" if gpu in ADDRESSES else self._unsupported()
 
     def nvmlDeviceGetTotalEccErrors(self, gpu, kind, _since):

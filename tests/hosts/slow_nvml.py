@@ -112,7 +112,6 @@ class _Nvml:
         # `NvmlProcess` does not call `nvmlShutdown`, but ends the process.
         if name.startswith("nvml") and name != "nvmlShutdown" and callable(found):
             found = partial(self._call, name, found)
-            found.__name__ = name
         return found
 
 

@@ -16,7 +16,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.assignments import slice_of
 from tests.hosts import gpu_stand_in
 from tests.hosts.gpu_stand_in import FIRST, PARTS, SECOND, UUIDS
-from tests.hosts.hgx import ADDRESSES, EXPORTER, FABRIC_MANAGER, Hgx
+from tests.hosts.hgx import ADDRESSES, EXPORTER, FABRIC_MANAGER, Hgx, uuid_of
 from tests.unit.daemon.devices.devices_bench import ACTIVE, DELETED, ENDING, WAITING, allocation, entry
 
 HANDED_OVER, OVER, STUCK = (ACTIVE, ""), (DELETED, ""), (ENDING, "device-not-clean")
@@ -168,6 +168,16 @@ async def test_a_reader_that_hangs_is_killed_and_one_that_crashes_takes_nothing_
     assert [gpu.uuid for gpu in gpus.collect(in_a_child).gpus] == list(UUIDS.values())
     (node.machine.gpu(SECOND) / "crashes").touch()
     assert "Unknown Error" in str(gpus.collect(in_a_child).gpus[1].unreadable)
+
+
+async def test_a_failed_query_of_one_gpu_is_named_and_leaves_all_gpus_in_the_inventory(node, in_a_child):
+    await node.part.close()
+    (node.machine.gpu(SECOND) / "serial-unreadable").touch()
+    found = gpus.collect(in_a_child).gpus
+    assert [gpu.uuid for gpu in found] == [uuid_of(address) for address in ADDRESSES]
+    assert [(gpu.pci_address, gap.what) for gpu in found for gap in gpu.unreadable] == [
+        (SECOND, f"{gpus.NVML} nvmlDeviceGetSerial")
+    ]
 
 
 async def test_a_reset_that_is_refused_for_good_stops_the_monitors_only_twice(node):

@@ -247,14 +247,14 @@ class _GpuReader:
             # This GPU fell off the bus. The others are still collected.
             gpu.unreadable.add(what=f"{NVML} index {self._index}", reason=f"{nvml_reason(nvml, error)}: {error}")
             return gpu
-        gpu.uuid = self._query(nvml.nvmlDeviceGetUUID, handle) or ""
-        gpu.name = self._query(nvml.nvmlDeviceGetName, handle) or ""
-        gpu.serial = self._query(nvml.nvmlDeviceGetSerial, handle) or ""
-        gpu.part_number = self._query(nvml.nvmlDeviceGetBoardPartNumber, handle) or ""
-        gpu.firmware = self._query(nvml.nvmlDeviceGetVbiosVersion, handle) or ""
-        memory = self._query(nvml.nvmlDeviceGetMemoryInfo, handle)
+        gpu.uuid = self._query("nvmlDeviceGetUUID", handle) or ""
+        gpu.name = self._query("nvmlDeviceGetName", handle) or ""
+        gpu.serial = self._query("nvmlDeviceGetSerial", handle) or ""
+        gpu.part_number = self._query("nvmlDeviceGetBoardPartNumber", handle) or ""
+        gpu.firmware = self._query("nvmlDeviceGetVbiosVersion", handle) or ""
+        memory = self._query("nvmlDeviceGetMemoryInfo", handle)
         gpu.memory_bytes = memory.total if memory is not None else 0
-        capability = self._query(nvml.nvmlDeviceGetCudaComputeCapability, handle)
+        capability = self._query("nvmlDeviceGetCudaComputeCapability", handle)
         gpu.compute_capability = ".".join(map(str, capability)) if capability is not None else ""
         self._fill_modes(gpu, handle)
         if gpu.mig:
@@ -266,32 +266,32 @@ class _GpuReader:
     def _fill_modes(self, gpu: messages.Gpu, handle: Any) -> None:
         nvml = self._nvml
         # The current mode; the pending mode applies after the next reset.
-        ecc = self._query(nvml.nvmlDeviceGetEccMode, handle)
+        ecc = self._query("nvmlDeviceGetEccMode", handle)
         if ecc is not None:
             gpu.ecc = ecc[0] == nvml.NVML_FEATURE_ENABLED
-        mig = self._query(nvml.nvmlDeviceGetMigMode, handle)
+        mig = self._query("nvmlDeviceGetMigMode", handle)
         if mig is not None:
             gpu.mig = mig[0] == nvml.NVML_DEVICE_MIG_ENABLE
-        persistence = self._query(nvml.nvmlDeviceGetPersistenceMode, handle)
+        persistence = self._query("nvmlDeviceGetPersistenceMode", handle)
         if persistence is not None:
             gpu.persistence = persistence == nvml.NVML_FEATURE_ENABLED
-        power_limit_milliwatts = self._query(nvml.nvmlDeviceGetPowerManagementDefaultLimit, handle)
+        power_limit_milliwatts = self._query("nvmlDeviceGetPowerManagementDefaultLimit", handle)
         if power_limit_milliwatts is not None:
             gpu.power_limit_milliwatts = power_limit_milliwatts
 
     def _mig_devices(self, handle: Any) -> list[messages.MigDevice]:
         nvml = self._nvml
         found = []
-        for index in range(min(self._query(nvml.nvmlDeviceGetMaxMigDeviceCount, handle) or 0, MAX_MIG_DEVICES)):
+        for index in range(min(self._query("nvmlDeviceGetMaxMigDeviceCount", handle) or 0, MAX_MIG_DEVICES)):
             try:
                 device = nvml.nvmlDeviceGetMigDeviceHandleByIndex(handle, index)
             except nvml.NVMLError:
                 continue  # an unused slot
-            memory = self._query(nvml.nvmlDeviceGetMemoryInfo, device)
+            memory = self._query("nvmlDeviceGetMemoryInfo", device)
             found.append(
                 messages.MigDevice(
-                    uuid=self._query(nvml.nvmlDeviceGetUUID, device) or "",
-                    name=self._query(nvml.nvmlDeviceGetName, device) or "",
+                    uuid=self._query("nvmlDeviceGetUUID", device) or "",
+                    name=self._query("nvmlDeviceGetName", device) or "",
                     memory_bytes=memory.total if memory is not None else 0,
                 )
             )
@@ -307,13 +307,13 @@ class _GpuReader:
                 break
         return up
 
-    def _query(self, function: Callable[[Any], Any], handle: Any) -> Any:
+    def _query(self, function: str, handle: Any) -> Any:
         nvml = self._nvml
         try:
-            return function(handle)
+            return getattr(nvml, function)(handle)
         except nvml.NVMLError as error:
             if error.value not in (nvml.NVML_ERROR_NOT_SUPPORTED, nvml.NVML_ERROR_FUNCTION_NOT_FOUND):
-                what = f"{NVML} {function.__name__}"
+                what = f"{NVML} {function}"
                 self._gaps.append(messages.Unreadable(what=what, reason=f"{nvml_reason(nvml, error)}: {error}"))
             return None
 
