@@ -158,7 +158,7 @@ class FleetCopy:
             candidate_ids = [node.node_id for node in chunk if node.labels in matching_texts]
             in_scope = await label_scopes.within(self._context.database, caller, candidate_ids)
             visible += [node for node in chunk if in_scope is None or node.node_id in in_scope]
-        return await _encode_nodes(visible, self._hosts, in_use=self._in_use, level=CHANGES_LEVEL)
+        return await _encoded(visible, self._hosts, in_use=self._in_use, level=CHANGES_LEVEL)
 
     async def _refresh(self) -> None:
         clock = self._context.world.clock
@@ -238,19 +238,17 @@ class FleetCopy:
     async def _encode(self, client_version: int | None) -> bytes:
         tag = f"{self._tag_prefix}.{self._version}"
         if client_version is None:
-            return await _encode_nodes(
-                [*self._nodes.values()], self._hosts, tag=tag, in_use=self._in_use, level=WHOLE_LEVEL
-            )
+            return await _encoded([*self._nodes.values()], self._hosts, tag=tag, in_use=self._in_use, level=WHOLE_LEVEL)
         changed = [
             self._nodes[node_id] for node_id, version in self._changed_in_version.items() if version > client_version
         ]
         gone = [node_id for node_id, version in self._deleted_in_version.items() if version > client_version]
-        return await _encode_nodes(
+        return await _encoded(
             changed, self._hosts, tag=tag, gone=gone, whole=False, in_use=self._in_use, level=CHANGES_LEVEL
         )
 
 
-async def _encode_nodes(
+async def _encoded(
     fleet_nodes: Sequence[FleetNode],
     known_hosts: Mapping[str, _Host],
     *,
