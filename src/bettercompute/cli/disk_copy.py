@@ -117,6 +117,7 @@ async def _copy(
             # Retry with a new qemu-nbd, but only if the guest may still be running and this attempt made progress.
             if request.last or attempt is None or not attempt.has_advanced:
                 raise
+            advanced_at, pause_s = clock(), RESUME_S_MIN
         except Unavailable as error:
             if attempt is not None and attempt.has_advanced:
                 advanced_at, pause_s = clock(), RESUME_S_MIN

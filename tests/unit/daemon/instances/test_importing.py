@@ -1,9 +1,11 @@
 """The bytes of an import from the sender to the host's disks, and what keeps a guest from starting too soon."""
 
 import asyncio
+import errno
 import hashlib
 import json
 import random
+from types import SimpleNamespace
 
 import pytest
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
@@ -14,6 +16,7 @@ from bettercompute.daemon.instances.importing import disk_pass, importer
 from bettercompute.errors import Refused, Unavailable
 from bettercompute.protocol import disk_frames, messages
 from bettercompute.protocol.disk_frames import CHUNK_BYTES, WINDOW_BLOCKS, Block, Hash, Key, Same, Size, Stored, Zeros
+from bettercompute.protocol.tunnel_frames import Closed
 from bettercompute.protocol.tunnel_requests import DiskRequest
 from bettercompute.transport.disks import blocks as disk_blocks
 from bettercompute.vms.guest import uefi_stores
@@ -146,6 +149,31 @@ async def test_a_new_tunnel_of_the_same_pass_begins_behind_what_the_host_has_flu
     assert disk_frames.Decoder().feed((await second.receive()).data) == [Size(8 * MIB), Stored(3)]
     assert (await first.closed()).reason == "replaced"
     await silent_writer(bench, last=True)
+
+
+async def test_a_long_pass_that_ends_at_a_stale_read_still_waits_for_a_busy_host(bench, monkeypatch):
+    await bench.put(importing(), STOPPED)
+    source, open_tunnel, run_pass, events = small(), disk_copy.open_tunnel, disk_copy.DiskPass.run, []
+    clock = SimpleNamespace(time=lambda: 3600 * events.count("stale read"))
+    monkeypatch.setattr(disk_copy, "asyncio", SimpleNamespace(get_running_loop=lambda: clock, sleep=asyncio.sleep))
+
+    async def fail_once_after_an_hour(attempt):
+        closed = await run_pass(attempt)
+        if not events:
+            events.append("stale read")
+            raise OSError(errno.EIO, "Input/output error")
+        return closed
+
+    async def refuse_the_second(*arguments, **options):
+        if events == ["stale read"]:
+            events.append("refusal")
+            return Closed(255, "too-many", "the host has too many tunnels")
+        return await open_tunnel(*arguments, **options)
+
+    monkeypatch.setattr(disk_copy.DiskPass, "run", fail_once_after_an_hour)
+    monkeypatch.setattr(disk_copy, "open_tunnel", refuse_the_second)
+    await bench.copy(source)
+    assert (events, bench.disk().content()) == (["stale read", "refusal"], source.content())
 
 
 async def test_the_command_gives_up_on_a_host_that_stays_out_of_reach(bench, monkeypatch):
