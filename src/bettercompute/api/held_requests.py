@@ -28,17 +28,17 @@ class LongPollRequests:
 
     def __init__(self, context: ApiContext) -> None:
         self._context = context
-        self._waiting_count = 0
+        self._held = 0  # how many requests are waiting
 
     async def until(
         self, read: Callable[[], Awaitable[_Answer]], is_done: Callable[[_Answer], bool], *, wait_ms: int
     ) -> _Answer:
         """Read after each event, until the answer `is_done` or time is up. If too many requests wait, read once."""
-        if not wait_ms or self._waiting_count >= _HELD_MAX:
+        if not wait_ms or self._held >= _HELD_MAX:
             return await read()
         clock = self._context.world.clock
         deadline_ms = clock.monotonic_ms() + wait_ms
-        self._waiting_count += 1
+        self._held += 1
         try:
             while True:
                 # Subscribe before reading, so that an event during the read is not missed.
@@ -49,7 +49,7 @@ class LongPollRequests:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(min(left_ms / 1000, finished.POLL_S)):
                         # The more requests wait, the longer each pauses before it reads again.
-                        await asyncio.sleep(max(_PAUSE_S_MIN, self._waiting_count / _READS_PER_SECOND_MAX))
+                        await asyncio.sleep(max(_PAUSE_S_MIN, self._held / _READS_PER_SECOND_MAX))
                         await published.wait()
         finally:
-            self._waiting_count -= 1
+            self._held -= 1
