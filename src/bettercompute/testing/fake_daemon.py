@@ -148,7 +148,7 @@ class FakeDaemon:
         self._signer = signer
         self._outgoing = FakeOutgoing(profile=profile, levers=self.levers)
         self._connection: Connection | None = None
-        self._local_end: node_effects.EndSession | None = None
+        self._local_end: node_effects.EndSession | None = None  # why this daemon itself has ended the stream
         self._welcomed = False
         self._reading = asyncio.Event()
         self._reading.set()
@@ -259,7 +259,7 @@ class FakeDaemon:
 
     async def run(self) -> None:
         """Dial, serve and redial until cancelled. If `levers.redials` is off, return when the first stream ends."""
-        wait: WaitThenDial | None = WaitThenDial(0, Redial.NEW_CONNECTION, 0)
+        wait: WaitThenDial | None = WaitThenDial(delay_ms=0, redial=Redial.NEW_CONNECTION, attempt=0)
         try:
             while wait is not None:
                 if self.instances is not None:
@@ -309,7 +309,7 @@ class FakeDaemon:
             if self.tunnels is None:
                 self.hang_up()
             elif connection is not None:
-                connection.close_when_unused()
+                connection.close_when_unused()  # open tunnels keep using the old connection
             connection = self._connection = await self.dial()
         metadata = {ATTEMPT_METADATA: str(wait.attempt)} if self.levers.says_attempt else {}
         self._outgoing.call = call = await connection.call(service.SESSION, metadata)
@@ -324,7 +324,7 @@ class FakeDaemon:
                 serving_not_after_ms=None if leaf is None else leaf.not_after_ms,
             )
         )
-        self._schedule()
+        self._schedule_tick()
         return call
 
     def _on_stream_ended(self, ended: StreamResult) -> WaitThenDial | None:
@@ -333,7 +333,7 @@ class FakeDaemon:
             self.refusals += 1
         effects = self._step(
             StreamEnded(
-                jitter=min(self._world.dice.uniform(0, 1), 1 - 1e-9),
+                jitter=min(self._world.dice.uniform(0, 1), 1 - 1e-9),  # it must be below 1
                 status=ended.status,
                 reason=ended.reason,
                 pushback_ms=ended.pushback_ms,
@@ -348,7 +348,7 @@ class FakeDaemon:
             self._timer.cancel()
             self._timer = None
 
-    def _schedule(self) -> None:
+    def _schedule_tick(self) -> None:
         self._stop_timer()
         delay_s = node_state_machine.next_tick_ms(self.state, now_ms=self._world.clock.monotonic_ms()) / 1000
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._tick)
@@ -357,7 +357,7 @@ class FakeDaemon:
         heard_ms = 0 if self._connection is None else self._connection.last_heard_ms
         self.state = fast_replace(self.state, lanes=self.commands.lanes or self.state.lanes)
         self._step(DaemonTick(wall_ms=self._world.clock.now_ms(), load=NO_LOAD, last_heard_ms=heard_ms))
-        self._schedule()
+        self._schedule_tick()
 
     # Incoming frames
 
@@ -383,13 +383,13 @@ class FakeDaemon:
                 self.state = fast_replace(self.state, entries=self.commands.entries())
             self._step(ServerFrameReceived(frame, self._world.clock.now_ms()))
         if case == "drain":
-            self._schedule()  # leave at the requested time, not at the next regular tick
+            self._schedule_tick()  # leave at the requested time, not at the next regular tick
         self._wake_waiters()
 
     def _step(self, event: DaemonInput) -> tuple[DaemonEffect, ...]:
         was_live = self.live
         self.state, effects = node_state_machine.step(self.state, event, self._world.clock.monotonic_ms())
-        if self.live and not was_live:
+        if self.live and not was_live:  # the Welcome has arrived
             self._welcomed = True
             self.welcomes += 1
             self.refusals = 0
@@ -400,7 +400,7 @@ class FakeDaemon:
             self._run_effect(effect)
         self._wake_waiters()
         if self.live and not was_live and self._timer is not None:
-            self._schedule()
+            self._schedule_tick()
         return effects
 
     def _run_effect(self, effect: DaemonEffect) -> None:

@@ -38,11 +38,13 @@ class FakeEvents:
     def batch(self, asked: SendEvents) -> tuple[messages.EventBatch, int]:
         """Return the requested events, as many as fit into a frame, and the last seq among them."""
         batch = messages.EventBatch(journal_id=asked.journal_id)
-        last_seq, bytes_left = asked.after_seq, MAX_EVENT_BATCH_BYTES
-        begin = asked.after_seq + 1 - self._events[0].seq if self._events else 0
-        for event in islice(self._events, max(0, begin), None):
+        last_seq = asked.after_seq
+        bytes_left = MAX_EVENT_BATCH_BYTES
+        first_index = asked.after_seq + 1 - self._events[0].seq if self._events else 0
+        for event in islice(self._events, max(0, first_index), None):
             bytes_left -= event.ByteSize() + EVENT_FRAMING_BYTES
-            if event.seq > asked.through_seq or (bytes_left < 0 and batch.events):
+            is_frame_full = bytes_left < 0 and len(batch.events) > 0  # the first event is sent even if it is too large
+            if event.seq > asked.through_seq or is_frame_full:
                 break
             batch.events.append(event)
             last_seq = event.seq
@@ -115,4 +117,5 @@ def read_desired(
             reason=",".join(state.reason for state in sections if state.reason),
             message=f"bcd {profile.daemon_version} does not support these sections of the desired state: upgrade it",
         )
-    return SpecHeld(body.generation, body.generation if converged else before, body.spec_sha256), report
+    applied_generation = body.generation if converged else before
+    return SpecHeld(body.generation, applied_generation, body.spec_sha256), report

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from itertools import filterfalse
 
 from cryptography.hazmat.primitives.asymmetric import ec
 
@@ -123,7 +122,8 @@ class FakeHost:
 
     async def close(self) -> None:
         """End the parts. The guests run on, and customers keep their GPUs."""
-        parts, self._instances, self._devices = self._parts(), None, None
+        parts = self._parts()
+        self._instances = self._devices = None
         for part in parts:
             await part.close()
 
@@ -133,7 +133,9 @@ class FakeHost:
             advertised = replace(advertised, capabilities=(*advertised.capabilities, *self.gpus.claims))
         if self.host is None:
             return advertised
-        capabilities = (*advertised.capabilities, *filterfalse(is_in_report, self.host.capabilities()))
+        # A host names some capabilities only in its signed report, and the others in its Hello.
+        for_hello = [name for name in self.host.capabilities() if not is_in_report(name)]
+        capabilities = (*advertised.capabilities, *for_hello)
         return replace(advertised, capabilities=capabilities, drivers=tuple(self.host.manifests()))
 
     def take_spec(self, desired: messages.DesiredState) -> None:

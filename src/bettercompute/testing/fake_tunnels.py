@@ -157,9 +157,9 @@ class FakeTunnels:
             return
         instance = instance_of(ticket.request)
         limit = TUNNELS_PER_INSTANCE_MAX if instance else TUNNELS_PER_NODE_MAX
-        # The limit applies to each instance separately, and to the tunnels into the node itself, which have no
-        # instance.
-        if sum(instance_of(other.ticket.request) == instance for other in self.open) >= limit:
+        # The limit applies to each target separately: an instance, or without one the node itself.
+        open_to_same_target = sum(instance_of(other.ticket.request) == instance for other in self.open)
+        if open_to_same_target >= limit:
             handler = refusing(TunnelReason.TOO_MANY, f"{limit} tunnels are open: end one")
         # The gateway, or whatever a test has put in its place, may be gone at any moment.
         with contextlib.suppress(BetterComputeError):

@@ -105,9 +105,9 @@ class MemoryGpus:
     def run(self, *device_ids: str, slice_name: str = "", immortal: bool = False) -> int:
         """Start a process on these devices, and return its pid."""
         self._last_pid += 1
-        process = Process(pid=self._last_pid, name="python", slices=frozenset({slice_name} - {""}))
-        for key in device_ids:
-            self.processes.setdefault(key, []).append(process)
+        process = Process(pid=self._last_pid, name="python", slices=frozenset([slice_name] if slice_name else []))
+        for gpu_id in device_ids:
+            self.processes.setdefault(gpu_id, []).append(process)
         if immortal:
             self.immortal.add(process.pid)
         return process.pid
@@ -115,11 +115,13 @@ class MemoryGpus:
     def end(self, pid: int) -> None:
         """End a process."""
         left = {
-            key: [process for process in processes if process.pid != pid] for key, processes in self.processes.items()
+            gpu_id: [process for process in processes if process.pid != pid]
+            for gpu_id, processes in self.processes.items()
         }
-        self.processes = {key: processes for key, processes in left.items() if processes}
+        self.processes = {gpu_id: processes for gpu_id, processes in left.items() if processes}
         self.opened = {
-            key: [process for process in processes if process.pid != pid] for key, processes in self.opened.items()
+            gpu_id: [process for process in processes if process.pid != pid]
+            for gpu_id, processes in self.opened.items()
         }
 
     def log_xid(self, address: str, number: int, text: str = "made up") -> None:
@@ -133,8 +135,10 @@ class MemoryGpus:
         self.devices.remove(gpu)
         self.modes[device_id][MIG] = 1
         self.devices += [
-            messages.HostDevice(device_id=key, uuid=key, model=model, parent_id=device_id, memory_bytes=10 << 30)
-            for key in ids
+            messages.HostDevice(
+                device_id=part_id, uuid=part_id, model=model, parent_id=device_id, memory_bytes=10 << 30
+            )
+            for part_id in ids
         ]
         return ids
 
@@ -164,11 +168,12 @@ class MemoryGpus:
         await self._called("use_of")
         while device.device_id in self.hangs:  # noqa: ASYNC110 - a test changes the set
             await asyncio.sleep(_POLL_S)
+        # NVML does not know a GPU that has no driver, and such a GPU has no UUID.
         found = [gpu for gpu in self.devices if gpu.uuid and device.device_id in {gpu.device_id, gpu.parent_id}]
         if not found:
             return None
-        keys = dict.fromkeys([device.device_id, *(gpu.device_id for gpu in found)])
-        processes = tuple(process for key in keys for process in self.processes.get(key, ()))
+        gpu_ids = dict.fromkeys([device.device_id, *(gpu.device_id for gpu in found)])
+        processes = tuple(process for gpu_id in gpu_ids for process in self.processes.get(gpu_id, ()))
         return Use(processes=processes, divided=found[0].parent_id == device.device_id)
 
     async def signal(self, processes: Sequence[Process], *, force: bool) -> None:
@@ -181,24 +186,24 @@ class MemoryGpus:
     async def reset(self, devices: Sequence[messages.HostDevice]) -> None:
         """Reset all of the devices, or none."""
         await self._called("reset")
-        keys = {device.device_id for device in devices}
-        while keys & self.reset_hangs:  # noqa: ASYNC110 - a test changes the set
+        gpu_ids = {device.device_id for device in devices}
+        while gpu_ids & self.reset_hangs:  # noqa: ASYNC110 - a test changes the set
             await asyncio.sleep(_POLL_S)
-        if keys & self.linked and not self.linked <= keys:
+        if gpu_ids & self.linked and not self.linked <= gpu_ids:
             raise DeviceFailed("the reset failed: its NVLink peers must be reset with it")
-        is_open = any(self.opened.get(key) or self.modes.get(key, {}).get(PERSISTENCE) for key in keys)
+        is_open = any(self.opened.get(gpu_id) or self.modes.get(gpu_id, {}).get(PERSISTENCE) for gpu_id in gpu_ids)
         is_monitored = bool(self.services - {FABRIC_MANAGER})
-        has_processes = not keys.isdisjoint(self.processes)
-        if is_open or is_monitored or has_processes or keys & self.refuses_reset:
+        has_processes = not gpu_ids.isdisjoint(self.processes)
+        if is_open or is_monitored or has_processes or gpu_ids & self.refuses_reset:
             raise DeviceFailed("the reset failed: In use by another client")
-        self.resets.update(sorted(keys))
-        for key in keys & self.modes.keys():
-            self.modes[key] |= _FACTORY_MODES | self._pending.pop(key, {})
-            self.shows[key].pop("errors", None)
-            if self.faults.get(key) == gpu_faults.UNCORRECTED:
-                del self.faults[key]
-            if not self.modes[key][MIG] and any(gpu.parent_id == key for gpu in self.devices):
-                self.join(key)
+        self.resets.update(sorted(gpu_ids))
+        for gpu_id in gpu_ids & self.modes.keys():
+            self.modes[gpu_id] |= _FACTORY_MODES | self._pending.pop(gpu_id, {})
+            self.shows[gpu_id].pop("errors", None)
+            if self.faults.get(gpu_id) == gpu_faults.UNCORRECTED:
+                del self.faults[gpu_id]
+            if not self.modes[gpu_id][MIG] and any(gpu.parent_id == gpu_id for gpu in self.devices):
+                self.join(gpu_id)
 
     async def examine(self, addresses: Collection[str]) -> Mapping[str, Reading]:
         """Build readings from `faults`, `modes` and `shows`. A GPU that is not in `devices` has the fault `GONE`."""
@@ -225,14 +230,16 @@ class MemoryGpus:
 
     async def xids(self) -> Sequence[Xid]:
         """Return the Xid errors that were added to `log` since the last call."""
-        new, self._xids_read = self.log[self._xids_read :], len(self.log)
+        new = self.log[self._xids_read :]
+        self._xids_read = len(self.log)
         return new
 
     async def configure(self, device: messages.HostDevice, modes: Modes) -> None:
         """Change `modes`. ECC and MIG wait for a reset."""
         await self._called("configure")
         for name, value in modes.items():
-            (self._pending if name in {ECC, MIG} else self.modes).setdefault(device.device_id, {})[name] = value
+            modes_by_gpu = self._pending if name in {ECC, MIG} else self.modes
+            modes_by_gpu.setdefault(device.device_id, {})[name] = value
 
     async def openers(self, devices: Sequence[messages.HostDevice]) -> Mapping[str, Sequence[Process]]:
         """Return the processes that `opened` lists for each device."""
@@ -269,9 +276,8 @@ class MemoryGpus:
         await self._called("close_slice")
         self.slices.pop(name, None)
         self.masks.add(name)
-        for pid in {
-            process.pid for processes in self.processes.values() for process in processes if name in process.slices
-        }:
+        pids = {process.pid for processes in self.processes.values() for process in processes if name in process.slices}
+        for pid in pids:
             if pid not in self.immortal:
                 self.end(pid)
 
@@ -326,6 +332,7 @@ class MemoryGpus:
         """Apply the hook, the delay and the failure that the test has set for a method."""
         await (asyncio.sleep(0) if self.on_call is None else self.on_call(method))
         if self.start_s and method in _DRIVER_CALLS:
-            await asyncio.sleep(self.start_s * sum(not modes[PERSISTENCE] for modes in self.modes.values()))
+            gpus_without_persistence = sum(not modes[PERSISTENCE] for modes in self.modes.values())
+            await asyncio.sleep(self.start_s * gpus_without_persistence)
         if method in self.failures:
             raise self.failures[method]

@@ -6,9 +6,9 @@ remembers what was done to it. It uses no threads and no files, so it runs on vi
 A port is one of the interfaces through which bcd's instance worker reaches a machine (see `Ports`). This one class
 implements them all.
 
-An allocation is one placement of an instance on a host, and `entry` is the instance's spec. The root disk has the empty
-string as its volume id. A copy is the image of a disk that is made for a backup. A `Plan` is a spec with the
-disks that its guest runs with. Methods of a port have short docstrings here: see the port for their contract.
+An allocation is one placement of an instance on a host, and `entry` is the instance's spec. A copy is the image of a
+disk that is made for a backup. A `Plan` is a spec with the disks that its guest runs with. Methods of a port have short
+docstrings here: see the port for their contract.
 """
 
 from __future__ import annotations
@@ -61,6 +61,7 @@ __all__ = ["MemoryDisk", "MemoryGuest", "MemoryHost", "MemoryStore"]
 
 # Begins each file in the store, so that none is empty.
 _HEADER = b"disk\n"
+_ROOT_VOLUME_ID = ""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -243,7 +244,7 @@ class MemoryHost:
         key = entry.allocation_id
         self.disks[key] = MemoryDisk(allocation_id=key, rebuilds=entry.rebuilds, image_sha256=entry.image.sha256)
         self.made.append(self.disks[key])
-        self.contents[key] = {"": b""}
+        self.contents[key] = {_ROOT_VOLUME_ID: b""}
 
     def await_guest(self, plan: Plan) -> None:
         """Make the paused guest that receives an incoming live migration."""
@@ -381,7 +382,7 @@ class MemoryHost:
     async def fetch(self, entry: messages.InstanceSpec, secret: Secret) -> None:
         """Download the backups that are needed from `store`. Other images are only simulated."""
         await self._call("fetch", entry.allocation_id)
-        for image in filter(is_backup, self._missing(entry).values()):
+        for image in filter(is_backup, self._images_of_missing_disks(entry).values()):
             if image.url not in self._downloaded.get(entry.allocation_id, {}):
                 content = await self._download(entry, image, secret)
                 self._downloaded.setdefault(entry.allocation_id, {})[image.url] = content
@@ -390,11 +391,12 @@ class MemoryHost:
         """Make the disks that are missing or outdated by a rebuild. Inject faults for the root disk as `copy`."""
         key = entry.allocation_id
         await self._call("prepare", key)
-        missing = self._missing(entry)
-        needs_root_disk = "" in missing
+        missing = self._images_of_missing_disks(entry)
+        needs_root_disk = _ROOT_VOLUME_ID in missing
         if needs_root_disk:
             await self._call("copy", key)
-            self._trash(key)
+            self._discard_root_disk(key)
+            # If the image is the backup of a cold migration, it brings the instance's snapshots along.
             url = backup_chains.url_of(backup_chains.id_in(entry.image.url), backup_chains.SNAPSHOTS)
             if packed := self.store.files.get(url):
                 self.unpack_snapshots(entry, packed)
@@ -436,9 +438,8 @@ class MemoryHost:
             assert key not in self.running(), "the worker copies the file of a guest that runs"
             assert before == (self.starts[key], self.disks[key]), "the worker changes a disk while it is copied"
         self.copying.discard(key)
-        disk_bytes = {volume.volume_id: volume.size_bytes for volume in entry.volumes}.get(
-            volume_id, entry.root_disk_bytes
-        )
+        bytes_by_volume = {volume.volume_id: volume.size_bytes for volume in entry.volumes}
+        disk_bytes = bytes_by_volume.get(volume_id, entry.root_disk_bytes)
         content = _HEADER + content
         return Copy(
             file=io.BytesIO(content),
@@ -464,7 +465,7 @@ class MemoryHost:
     async def discard(self, allocation_id: str) -> None:
         """Remove all of an allocation but its record."""
         await self._call("discard", allocation_id)
-        self._trash(allocation_id)
+        self._discard_root_disk(allocation_id)
         self._folders.discard(allocation_id)
         self.contents.pop(allocation_id, None)
         self._downloaded.pop(allocation_id, None)
@@ -515,15 +516,17 @@ class MemoryHost:
         tracked_ids: Sequence[str] = (),  # noqa: ARG002 - it tracks no changes
     ) -> messages.BackupManifest:
         """Put a full backup of each disk into `store`, under the URL by which a spec would restore it."""
-        key, manifest = entry.allocation_id, messages.BackupManifest(order=order, quiesced=not running)
+        key = entry.allocation_id
+        manifest = messages.BackupManifest(order=order, quiesced=not running)
         sizes = pool_disks.sizes(entry)
         if missing := [name for name in sizes if key not in self.disks or name not in self.contents[key]]:
             raise no_such_disk(missing[0])
-        contents, before = dict(self.contents[key]), (self.starts[key], self.disks[key])
+        contents = dict(self.contents[key])
+        before = (self.starts[key], self.disks[key])
         self.copying.add(key)
         if running:
             await self.copy(key, self.attached(entry)[0], Path("copy"), lambda percent: progress("copying", percent))
-        await secret(f"{BACKUP_PREFIX}{order.backup_id}/0/0")
+        await secret(f"{BACKUP_PREFIX}{order.backup_id}/0/0")  # as bcd does, request access to part 0 of file 0
         await self._call("upload", key)
         if not running and key in self.disks:
             assert before == (self.starts[key], self.disks[key]), "the worker changes a disk while it is copied"
@@ -599,7 +602,10 @@ class MemoryHost:
         return messages.InstanceVerifyResult(damaged_id=payload.backup_id, message="a file is missing")
 
     async def settle(self, entry: messages.InstanceSpec, *, running: bool) -> None:
-        """Apply the spec's snapshots. A revert is atomic. Inject its faults as `revert`, called once per disk."""
+        """Take, delete and revert to snapshots, as the spec asks.
+
+        A revert is atomic. Inject its faults as `revert`, which is called once per disk.
+        """
         key = entry.allocation_id
         await self._call("settle", key)
         snapshots_by_time = self.snapshots.setdefault(key, {})
@@ -738,14 +744,14 @@ class MemoryHost:
         if (guest := self.guests.get(allocation_id)) is not None:
             guest.media = tuple(b"" if iso is None else iso.sha256 for iso in isos)
 
-    def _missing(self, spec: messages.InstanceSpec) -> dict[str, messages.InstanceImage]:
+    def _images_of_missing_disks(self, spec: messages.InstanceSpec) -> dict[str, messages.InstanceImage]:
         """Return the images of the disks that must be made, by volume id."""
         key = spec.allocation_id
         images = {
             volume.volume_id: volume.image for volume in spec.volumes if volume.HasField("image") and not volume.deleted
         }
         if key not in self.disks or self.disks[key].rebuilds < spec.rebuilds:
-            return images | {"": spec.image}
+            return images | {_ROOT_VOLUME_ID: spec.image}
         return {name: image for name, image in images.items() if name not in self.contents.get(key, {})}
 
     def _end(self, allocation_id: str, state: GuestState) -> None:
@@ -754,7 +760,7 @@ class MemoryHost:
             self._close_pool_disks(allocation_id, graceful=state is GuestState.SHUT_DOWN)
             self._changed()
 
-    def _trash(self, allocation_id: str) -> None:
+    def _discard_root_disk(self, allocation_id: str) -> None:
         assert allocation_id not in self.running(), "the worker takes the disk from a guest that runs"
         self.snapshots.pop(allocation_id, None)  # they are in the disk's file
         if (disk := self.disks.pop(allocation_id, None)) is not None:

@@ -63,11 +63,12 @@ class MemoryLink:
         server = self._servers.get((ends.peer, port))
         if self.cuts or server is None or server.is_closed:
             raise ConnectionRefusedError
-        own, peer = asyncio.StreamReader(), asyncio.StreamReader()
-        serving = server.context.run(asyncio.ensure_future, server.serve(peer, _Writer.towards(own, self)))
+        client_reader, server_reader = asyncio.StreamReader(), asyncio.StreamReader()
+        server_writer = _Writer.towards(client_reader, self)
+        serving = server.context.run(asyncio.ensure_future, server.serve(server_reader, server_writer))
         self._serving.add(serving)
         serving.add_done_callback(self._serving.discard)
-        return own, _Writer.towards(peer, self)
+        return client_reader, _Writer.towards(server_reader, self)
 
     async def admit(self, ends: Ends, port: int, user: User) -> None:
         """Do nothing, because these hosts have no users."""
@@ -79,7 +80,9 @@ class MemoryLink:
 
 class _Server:
     def __init__(self, serve: _Serve) -> None:
-        self.serve, self.context, self.is_closed = serve, contextvars.copy_context(), False
+        self.serve = serve
+        self.context = contextvars.copy_context()
+        self.is_closed = False
 
     def close(self) -> None:
         self.is_closed = True
@@ -89,10 +92,14 @@ class _Writer:
     """A stand-in for `StreamWriter` that feeds the peer's reader. Once dead, it silently drops all data."""
 
     def __init__(self, reader: asyncio.StreamReader, link: MemoryLink) -> None:
-        self._reader, self._link, self._is_dead, self.transport = reader, link, False, self
+        self._reader = reader
+        self._link = link
+        self._is_dead = False
+        self.transport = self  # for `writer.transport.abort()`
 
     @classmethod
     def towards(cls, reader: asyncio.StreamReader, link: MemoryLink) -> Any:
+        """Return a writer, untyped so that it passes for a `StreamWriter`."""
         return cls(reader, link)
 
     def write(self, data: bytes) -> None:

@@ -63,7 +63,8 @@ class TestServer:
 
     def drop_database(self, dsn: str) -> None:
         """Drop a database and close its connections."""
-        name = dsn.rpartition("?")[0].rpartition("/")[2]
+        without_query = dsn.rpartition("?")[0]
+        name = without_query.rpartition("/")[2]
         self._admin.script(f"DROP DATABASE IF EXISTS {name} WITH (FORCE)")
 
     def close(self) -> None:
@@ -78,7 +79,7 @@ def primary_and_standby(fallback: Path) -> Iterator[tuple[embedded.EmbeddedPostg
     with scratch(fallback) as folder, contextlib.ExitStack() as stack:
         primary = embedded.start(folder / "old", settings=settings, initdb_options=("--no-sync",))
         stack.callback(primary.stop)
-        primary.stop()
+        primary.stop()  # its files are copied while it is down, and then it starts again
         old, new = (folder / name / "cluster" for name in ("old", "new"))
         shutil.copytree(old, new)
         for path in [new, *new.rglob("*")]:

@@ -32,7 +32,10 @@ def new_certificate() -> bytes:
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name.from_rfc4514_string("CN=bmc.invalid")
     begin, end = (dt.datetime(year, 1, 1, tzinfo=dt.UTC) for year in (2010, 2020))
-    certificate = x509.CertificateBuilder(name, name, key.public_key(), 1, begin, end).sign(key, hashes.SHA256())
+    builder = x509.CertificateBuilder(
+        name, name, key.public_key(), serial_number=1, not_valid_before=begin, not_valid_after=end
+    )
+    certificate = builder.sign(key, hashes.SHA256())
     return certificate.public_bytes(serialization.Encoding.PEM) + key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
@@ -127,7 +130,7 @@ class BmcServer:
                 self._stopped.wait()
                 return
             with self._context.wrap_socket(connection, server_side=True) as secured:
-                _Exchange(secured, self)
+                _Exchange(secured, self)  # the constructor serves requests until the connection closes
 
 
 class _Exchange(BaseHTTPRequestHandler):

@@ -66,8 +66,9 @@ async def power_on(bmc: MachineBmc, http: httpx.AsyncClient) -> NoReturn:
 async def _boot(bmc: MachineBmc, http: httpx.AsyncClient) -> None:
     """Try network and disks in turn, and run the first that boots."""
     machine = bmc.machine
-    # `take_override` is true if the BMC has requested a network boot.
-    if not bmc.take_override() and (machine.folder / "disk-first").exists() and await _boot_disk(machine):
+    bmc_wants_network_boot = bmc.take_override()
+    tries_disks_first = not bmc_wants_network_boot and (machine.folder / "disk-first").exists()
+    if tries_disks_first and await _boot_disk(machine):
         return
     while not machine.off_file.exists():
         if (loaded := await _load_ramdisk(machine, http)) is not None:
@@ -102,7 +103,8 @@ async def _load_ramdisk(machine: PretendMachine, http: httpx.AsyncClient) -> tup
             await asyncio.sleep(_POLL_S)
         else:
             # The script loads the kernel first, and the initramfs with the boot file last.
-            return BootFile.from_initramfs(files[-1]), loads[0][1].strip()
+            _kernel_url, command_line = loads[0]
+            return BootFile.from_initramfs(files[-1]), command_line.strip()
 
 
 async def _run_ramdisk(machine: PretendMachine, boot: BootFile, command_line: str) -> str:
@@ -146,9 +148,10 @@ def _read_cidata(disk: Path) -> _Installed | None:
     It uses sgdisk and mcopy, which are independent of the code that wrote the partition.
     """
     try:
-        start = max(map(int, _PARTITION_START.findall(programs.run("sgdisk", "--print", disk))), default=0)
+        partition_table = programs.run("sgdisk", "--print", disk)
+        last_start_sector = max(map(int, _PARTITION_START.findall(partition_table)), default=0)
         meta_data, join_string = (
-            programs.run("mcopy", "-i", f"{disk}@@{start * _SECTOR_BYTES}", f"::{name}", "-")
+            programs.run("mcopy", "-i", f"{disk}@@{last_start_sector * _SECTOR_BYTES}", f"::{name}", "-")
             for name in ("meta-data", "bcd-join")
         )
     except BetterComputeError:

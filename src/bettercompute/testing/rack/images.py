@@ -47,8 +47,8 @@ def _write_table(raw: Path) -> None:
     # When sgdisk writes a disk, it flushes every file system of this host. So let it only save the new GPT to a backup
     # file, and copy the parts from there to the start and the end of the disk.
     with tempfile.NamedTemporaryFile() as backup:
-        root = (f"--new=1:{_ROOT_START_SECTOR}:+{_ROOT_KIB}K", "--typecode=1:8304")
-        programs.run("sgdisk", "--pretend", *root, f"--backup={backup.name}", raw)
+        root_partition = (f"--new=1:{_ROOT_START_SECTOR}:+{_ROOT_KIB}K", "--typecode=1:8304")  # 8304: Linux x86-64 root
+        programs.run("sgdisk", "--pretend", *root_partition, f"--backup={backup.name}", raw)
         mbr, header, last_header, entries = (backup.read(size) for size in (512, 512, 512, -1))
     with raw.open("r+b") as disk:
         disk.write(_BOOT_CODE + mbr[len(_BOOT_CODE) :] + header + entries)

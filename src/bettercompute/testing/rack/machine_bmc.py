@@ -60,8 +60,8 @@ class MachineBmc(Redfish):
             names = (self._folder / "quirks").read_text(encoding="utf-8-sig", errors="replace").split()
             self.quirks = quirks_named(names)
             self.quirks.factory_password = self.first_password if "factory-password" in names else ""
-        is_slow = ("slow-reads" if request.method == "GET" else "slow-writes") in names
-        return replace(super().answer(request), delay_s=_SLOW_S if is_slow else 0)
+        slowing_quirk = "slow-reads" if request.method == "GET" else "slow-writes"
+        return replace(super().answer(request), delay_s=_SLOW_S if slowing_quirk in names else 0)
 
     def is_on(self) -> bool:
         """Return whether the machine runs, or is about to."""

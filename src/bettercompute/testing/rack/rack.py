@@ -75,6 +75,7 @@ async def pretend_rack(stack: DevStack, *, count: int, say: Say) -> AsyncIterato
     for machine in machines:
         machine.build()
     bmcs = [MachineBmc(machine) for machine in machines]
+    # The site agent starts later, so keep its port from other programs until the rack ends.
     reservation = contextlib.AsyncExitStack()
     address = f"127.0.0.1:{reserve_loopback_port(reservation)}"
     async with (
@@ -87,7 +88,7 @@ async def pretend_rack(stack: DevStack, *, count: int, say: Say) -> AsyncIterato
         await _add_images(stack.running, folder / "images", url=images_url, say=say)
         listed = {bmc.machine.name: servers.enter_context(_bmc_server(bmc)) for bmc in bmcs}
         rack = Rack(agent_id=_AGENT_ID, machines=machines, bmcs=listed, machines_file=folder / "machines.csv")
-        _write_list(rack)
+        _write_machines_file(rack)
         machine_tasks = [asyncio.create_task(_run_machine(bmc, http, say=say), name=bmc.machine.name) for bmc in bmcs]
         try:
             yield rack
@@ -100,17 +101,18 @@ async def pretend_rack(stack: DevStack, *, count: int, say: Say) -> AsyncIterato
 @contextlib.contextmanager
 def _bmc_server(bmc: MachineBmc) -> Iterator[dict[str, str]]:
     """Serve a BMC, and yield its columns of the list."""
-    listener = _listen_as_before(bmc.machine.folder / "bmc/port")
+    listener = _listen_on_saved_port(bmc.machine.folder / "bmc/port")
     with BmcServer(bmc, certificate=bmc.certificate, listener=listener) as server:
         yield {"bmc": server.url, "bmc_user": bmc.user, "bmc_password": bmc.first_password}
 
 
-def _write_list(rack: Rack) -> None:
+def _write_machines_file(rack: Rack) -> None:
     rows = [
         {"name": machine.name, "mac": machine.mac_address, "serial": machine.serial, **rack.bmcs[machine.name]}
         for machine in rack.machines
     ]
-    lines = [list(rows[0]), *(list(row.values()) for row in rows)]
+    header = list(rows[0])
+    lines = [header, *(list(row.values()) for row in rows)]
     rack.machines_file.write_text("".join(f"{','.join(line)}\n" for line in lines), encoding="utf-8")
 
 
@@ -153,7 +155,7 @@ reveal_bmc_passwords = true
     return agent
 
 
-def _listen_as_before(saved: Path) -> socket.socket:
+def _listen_on_saved_port(saved: Path) -> socket.socket:
     """Listen on the saved port if it is free, because workflows and machines have stored that address."""
     try:
         listener = listen("127.0.0.1", int(saved.read_bytes()), purpose="rack")
@@ -168,7 +170,7 @@ async def _image_server(folder: Path) -> AsyncIterator[str]:
     """Serve the folder `images` and yield its URL."""
     files = folder / "images"
     files.mkdir(exist_ok=True)
-    listener = _listen_as_before(folder / "images.port")
+    listener = _listen_on_saved_port(folder / "images.port")
     server = HttpServer(Starlette(routes=[Mount("/", StaticFiles(directory=files))]), listener=listener)
     try:
         yield server.url

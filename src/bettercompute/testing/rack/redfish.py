@@ -159,10 +159,11 @@ class Redfish:
         # `network` or `disk`, for each time that the machine was switched on.
         self.boots: list[str] = []
         self.system_path = next(path for path, body in tree.items() if _RESET in body.get("Actions", {}))
-        settings = tree[self.system_path].get("@Redfish.Settings", {}).get("SettingsObject", {}).get("@odata.id", "")
-        settings = settings.rstrip("/")
+        settings_link = tree[self.system_path].get("@Redfish.Settings", {}).get("SettingsObject", {})
+        settings_path = settings_link.get("@odata.id", "").rstrip("/")
+        settings_take_override = _TARGET in tree.get(settings_path, {}).get("Boot", {})
         # The only object that takes the override.
-        self.override_path: str = settings if _TARGET in tree.get(settings, {}).get("Boot", {}) else self.system_path
+        self.override_path: str = settings_path if settings_take_override else self.system_path
         self._refused_in_a_row = 0
         self._first_write_s: float | None = None
         # The outdated power states that the next readings show.
@@ -187,7 +188,8 @@ class Redfish:
         """Return whether this boot is from the network, and use the override up."""
         boot = self.tree[self.override_path].get("Boot", {})
         needs_uefi = self.quirks.forgets_mode or self.quirks.only_uefi
-        network = self.override == "Pxe" and not (needs_uefi and boot.get(_MODE) == "Legacy")
+        is_wrong_mode = needs_uefi and boot.get(_MODE) == "Legacy"
+        network = self.override == "Pxe" and not is_wrong_mode
         if boot.get(_ENABLED) == "Once" and not self.quirks.keeps_override:
             boot[_ENABLED] = "Disabled"
         return network
@@ -224,8 +226,8 @@ class Redfish:
         if request.method == "DELETE" and self.sessions.get(request.token) == path:
             del self.sessions[request.token]
             return Answer(status=HTTPStatus.NO_CONTENT)
-        if obstacle := self._obstacle(path, request):
-            return obstacle
+        if quirk_error := self._quirk_error(path, request):
+            return quirk_error
         if request.method == "POST" and path == self._reset_action()["target"].rstrip("/"):
             return self._reset(request.body.get("ResetType"))
         if path not in self.tree:
@@ -234,7 +236,7 @@ class Redfish:
             return self._patch(path, request)
         return self._get(path) if request.method == "GET" else error(HTTPStatus.METHOD_NOT_ALLOWED)
 
-    def _obstacle(self, path: str, request: Request) -> Answer | None:
+    def _quirk_error(self, path: str, request: Request) -> Answer | None:
         """Return the error that a quirk gives to this request, if any."""
         quirks = self.quirks
         account = next(
@@ -337,13 +339,14 @@ class Redfish:
         allowed = action.get("ResetType@Redfish.AllowableValues", list(_POWER_STEPS))
         if info := self.tree.get(action.get("@Redfish.ActionInfo", "").rstrip("/")):
             allowed = info["Parameters"][0]["AllowableValues"]
+        # The power button toggles the state.
         steps = (not self.is_on(),) if reset_type == "PushPowerButton" else _POWER_STEPS.get(str(reset_type))
         if not steps or reset_type not in allowed:
             return error(HTTPStatus.BAD_REQUEST)
         if self.quirks.conflicts and steps == (self.is_on(),):
             return error(HTTPStatus.CONFLICT)
         if self.transition or (self.paused and reset_type in {"On", "ForceOn"}):
-            return Answer(status=HTTPStatus.NO_CONTENT)
+            return Answer(status=HTTPStatus.NO_CONTENT)  # accepted, but without effect
         self.paused = False
         self.transition = ["PoweringOn" if steps[-1] else "PoweringOff"] * self.quirks.transition_readings
         self._stale = [self.is_on()] * self.quirks.stale_readings
@@ -376,6 +379,7 @@ class Redfish:
         present = self.tree[self.override_path].get("Boot", {})
         if _TARGET not in present:
             return error(HTTPStatus.BAD_REQUEST)
+        # A field without a list of allowable values accepts any value.
         if any(value not in present.get(f"{name}@Redfish.AllowableValues", [value]) for name, value in boot.items()):
             return error(HTTPStatus.BAD_REQUEST, "PropertyValueNotInList")
         takes_mode = quirks.demands_mode or quirks.forgets_mode or quirks.only_uefi

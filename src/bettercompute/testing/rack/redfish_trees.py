@@ -50,7 +50,8 @@ def tree_of(shape: Shape, *, uuid: str, serial: str, mac_address: str, user: str
         f"{ROOT}/AccountService": service,
         f"{path}/SecureBoot": {"SecureBootEnable": False},
     }
-    systems, users = {shape.value: system}, [user]
+    systems = {shape.value: system}
+    users = [user]
     if shape is not Shape.TWO_SYSTEMS:
         system |= {"SerialNumber": serial, "EthernetInterfaces": _link(f"{path}/EthernetInterfaces")}
         tree |= _collection(f"{path}/EthernetInterfaces", {"1": {"MACAddress": mac_address.upper()}})

@@ -50,7 +50,9 @@ def unsettled(context: SimulationContext) -> Iterator[tuple[str, str]]:
     for row in context.ledger.rows["workflows"].values():
         if row["type"] == floating_addresses.TYPE and row["state"] == "running":
             yield "every address comes to rest", str(row)
-    for name, prefix in _ADDRESSES.items() if context.scenario.work.address_every_s else ():
+    if not context.scenario.work.address_every_s:
+        return
+    for name, prefix in _ADDRESSES.items():
         if len(holders := _holders(context, prefix)) > 1 and not _is_reported(context, prefix):
             yield _RULE, f"{name} stays with {holders}"
 
@@ -90,7 +92,7 @@ async def _request(
 
 async def _check_holders_for_ever(context: SimulationContext) -> None:
     last_holders: dict[str, dict[str, str]] = {}
-    forgotten = {name: set[str]() for name in _ADDRESSES}
+    exempt = {name: set[str]() for name in _ADDRESSES}
     last_timeline = context.server.timeline
     while True:
         await asyncio.sleep(0.1)
@@ -98,9 +100,9 @@ async def _check_holders_for_ever(context: SimulationContext) -> None:
         is_restored = context.server.timeline != last_timeline
         last_timeline = context.server.timeline
         for name, prefix in _ADDRESSES.items():
-            if is_restored or forgotten[name]:
-                forgotten[name] = _forgotten(context, prefix, forgotten[name], is_restored=is_restored)
-            holders = _holders(context, prefix, except_for=forgotten[name])
+            if is_restored or exempt[name]:
+                exempt[name] = _exempt_after_lost_commits(context, prefix, exempt[name], is_restored=is_restored)
+            holders = _holders(context, prefix, except_for=exempt[name])
             # The old guest of a recovered (`repaired`) instance runs on until its host learns of the recovery.
             is_excused = name == _FORCED or not context.instances.repaired.isdisjoint(holders.values())
             if len(holders) > 1 and not (is_excused or context.instances.declared_lost):
@@ -111,7 +113,9 @@ async def _check_holders_for_ever(context: SimulationContext) -> None:
                 last_holders[name] = holders
 
 
-def _forgotten(context: SimulationContext, prefix: str, already_exempt: set[str], *, is_restored: bool) -> set[str]:
+def _exempt_after_lost_commits(
+    context: SimulationContext, prefix: str, already_exempt: set[str], *, is_restored: bool
+) -> set[str]:
     """Return the allocations that got an address in a commit which the database has since lost.
 
     They are exempt from the rule, because the database may assign the address again: after a restore it does not wait
@@ -152,4 +156,5 @@ def _is_reported(context: SimulationContext, prefix: str) -> bool:
     """
     sql = statements()["conditions.of_node"].sql
     conditions = [row for node_id in context.instances.hosts for row in context.server.query(sql, node_id)]
-    return any(row["status"] == "true" and f" {prefix.partition('/')[0]}," in row["message"] for row in conditions)
+    address = prefix.partition("/")[0]
+    return any(row["status"] == "true" and f" {address}," in row["message"] for row in conditions)

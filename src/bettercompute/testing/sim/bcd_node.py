@@ -189,7 +189,7 @@ class BcdNode:
         """Start the daemon."""
         self.starts += 1
         process = self.process = self.parts.new_process(f"{self.name}#{self.starts}")
-        self.agent = process.run(self._agent, process)
+        self.agent = process.run(self._make_agent, process)
         process.spawn(self._run(self.agent, process))
 
     async def _run(self, agent: Agent, process: SimulatedProcess) -> None:
@@ -209,7 +209,7 @@ class BcdNode:
         await asyncio.sleep(RESTART_S)
         # During the pause a fault may have killed or restarted the daemon. Then do not start a second one.
         if self.process is process and process.alive:
-            self._end()
+            self._kill_own_daemon()
             self.start()
 
     async def _join_again(self, process: SimulatedProcess) -> None:
@@ -220,7 +220,7 @@ class BcdNode:
         await join(IdentityStore(self.state_dir), settings, world=world, dial=dial)
         self.token = ""
 
-    def _agent(self, process: SimulatedProcess) -> Agent:
+    def _make_agent(self, process: SimulatedProcess) -> Agent:
         rules = self.parts.rules
 
         # The checks are told whenever a command's effect starts.
@@ -255,7 +255,8 @@ class BcdNode:
         )
 
     def _open_disk(self, folder: Path, *, limits: JournalLimits) -> FillableDisk:
-        if any(other is not None and other.disk is not None for other in (self.beside, self.rival)):
+        other_daemon_has_it = any(other is not None and other.disk is not None for other in (self.beside, self.rival))
+        if other_daemon_has_it:
             assert self.parts.rules is not None, "only faults start a second daemon"
             self.parts.rules.opened_twice(self.node_id)
         wrote = None
@@ -283,9 +284,9 @@ class BcdNode:
         if self.rival is not None:
             self.rival.end()
             self.rival = None
-        self._end()
+        self._kill_own_daemon()
 
-    def _end(self) -> None:
+    def _kill_own_daemon(self) -> None:
         assert self.process is not None
         self.process.kill()
         self.agent = None
@@ -308,7 +309,7 @@ class BcdNode:
 
     def restart(self, *, reboot: bool) -> None:
         """Kill it and start it again. A second daemon may take over the folder in between."""
-        self._end()
+        self._kill_own_daemon()
         if reboot:
             self.boots += 1
             if self.host is not None:
@@ -421,11 +422,12 @@ class BcdNode:
         """Make each section of the inventory as large as it may be."""
         if self.process is None or self.agent is None or self.agent.node is None:
             return
-        inventory, inflated = self.agent.node.inventory, {}
+        inventory = self.agent.node.inventory
+        inflated = {}
         for name, section in inventory.sections.items():
             body = section.body + padding(MAX_INVENTORY_SECTION_BYTES)
             inflated[name] = replace(section, body=body, sha256=hashlib.sha256(body).digest())
-        self.process.spawn(inventory.hold(inflated))
+        self.process.spawn(inventory.hold(inflated))  # replaces the sections
 
     def record_event(self, payload_json: str) -> None:
         """Record an event."""

@@ -65,7 +65,7 @@ class AgentLink(SimulatedCeph):
         """While the link is broken, how long each call takes to fail. None: the link works."""
 
     async def waits_for(self, condition: Callable[[CephState], object]) -> bool:
-        """Fail while the link is broken."""
+        """Simulate one request to Ceph. While the link is broken, return False, which means that it has timed out."""
         if self.fails_after_s is None:
             return await super().waits_for(condition)
         await asyncio.sleep(self.fails_after_s)
@@ -87,6 +87,6 @@ class SimulatedHandler:
         try:
             async with asyncio.timeout(DURATIONS_S[self.kind]):
                 await context.cancelled.wait()
-        except TimeoutError:
+        except TimeoutError:  # the command has run for its whole duration, and succeeds
             return KINDS[self.kind].result().SerializeToString() + self.padding
         raise HandlerCancelled

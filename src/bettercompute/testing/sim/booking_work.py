@@ -44,7 +44,7 @@ async def repair(context: SimulationContext, node_id: str) -> None:
 def _active_bookings(context: SimulationContext, node_id: str | None = None) -> list[str]:
     rows = context.ledger.rows["allocations"].values()
     live = [row for row in rows if row["state"] in {"booked", "active"} and node_id in {None, row["node_id"]}]
-    return sorted({row["booking_id"] for row in live} - {None})
+    return sorted({row["booking_id"] for row in live} - {None})  # an instance's allocation has no booking
 
 
 async def _send_requests(context: SimulationContext) -> None:
@@ -82,7 +82,8 @@ async def _request(context: SimulationContext, transaction: Transaction, *, verb
 
 async def _run_customer_processes(context: SimulationContext) -> None:
     """Start a process for each assignment that a node has handed over. Some escape the slice, or do not die at once."""
-    rng, checker, started = context.rng, context.bookings, set[str]()
+    rng, checker = context.rng, context.bookings
+    started = set[str]()
     while True:
         await asyncio.sleep(0.5)
         checker.look(now_ms=context.server.now_ms())
@@ -104,7 +105,6 @@ async def _keep_process_alive(
     """Make a process unkillable until some time after its booking, which delays the GPU's cleanup."""
     context.frames.met["booking-not-clean"] += 1
     gpus.immortal.add(pid)
-    await asyncio.sleep(
-        min(assignment.ends_at_ms - assignment.starts_at_ms, _DURATION_RANGE_MS[1]) / 1000 + context.rng.uniform(5, 20)
-    )
+    booked_ms = min(assignment.ends_at_ms - assignment.starts_at_ms, max(_DURATION_RANGE_MS))
+    await asyncio.sleep(booked_ms / 1000 + context.rng.uniform(5, 20))
     gpus.immortal.discard(pid)

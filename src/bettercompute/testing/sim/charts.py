@@ -29,6 +29,7 @@ def text(outcome: HerdOutcome) -> str:
         highest = max(*values, 1)
         columns = "".join(BLOCKS[round(number / highest * (len(BLOCKS) - 1))] for number in values)
         lines.append(f"{name:>9} {columns} {values[-1]:>7}")
+    # The last line is the time axis: 0 below the first bar, and the duration below the last.
     end = f"{outcome.samples[-1].at_s:.0f} s"
     lines.append(f"{'':>9} 0{end:>{len(samples) - 1}}")
     return "\n".join(lines)

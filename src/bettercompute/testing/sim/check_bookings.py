@@ -46,27 +46,30 @@ class BookingRules:
         """Check what the nodes have done so far. `now_ms` is the database's time."""
         self._latest_ms = max(self._latest_ms, now_ms)
         for node_id, gpus in self.nodes.items():
-            holders: dict[str, str] = {}
-            for assignment in self.handed_over(node_id):
-                allocation_id = assignment.allocation_id
-                for device_id in assignment.device_ids:
-                    if holders.setdefault(device_id, allocation_id) != allocation_id:
-                        self._violations.add("one holder for each GPU", f"{node_id} has given {device_id} out twice")
-                    if any(
-                        self.users[node_id, process.pid] != allocation_id
-                        for process in gpus.processes.get(device_id, ())
-                    ):
-                        self._violations.add(
-                            "a GPU is handed over clean", f"{allocation_id} finds a stranger on {device_id}"
-                        )
-            for assignment in (
-                record.entry for record in self._records(node_id) if record.entry.deleted and not record.guest
-            ):
-                is_early = self._latest_ms + _CLOCK_SLACK_MS < self.promised_until_ms.get(assignment.booking_id, 0)
-                if is_early and assignment.booking_id not in self.cut_short:
+            self._check_exclusive_and_clean(node_id, gpus)
+            self._check_none_ended_early(node_id)
+
+    def _check_exclusive_and_clean(self, node_id: str, gpus: MemoryGpus) -> None:
+        holders: dict[str, str] = {}
+        for assignment in self.handed_over(node_id):
+            allocation_id = assignment.allocation_id
+            for device_id in assignment.device_ids:
+                if holders.setdefault(device_id, allocation_id) != allocation_id:
+                    self._violations.add("one holder for each GPU", f"{node_id} has given {device_id} out twice")
+                processes = gpus.processes.get(device_id, ())
+                if any(self.users[node_id, process.pid] != allocation_id for process in processes):
                     self._violations.add(
-                        "no assignment is dropped", f"{node_id} has ended {assignment.allocation_id} early"
+                        "a GPU is handed over clean", f"{allocation_id} finds a stranger on {device_id}"
                     )
+
+    def _check_none_ended_early(self, node_id: str) -> None:
+        ended = [record.entry for record in self._records(node_id) if record.entry.deleted and not record.guest]
+        for assignment in ended:
+            is_early = self._latest_ms + _CLOCK_SLACK_MS < self.promised_until_ms.get(assignment.booking_id, 0)
+            if is_early and assignment.booking_id not in self.cut_short:
+                self._violations.add(
+                    "no assignment is dropped", f"{node_id} has ended {assignment.allocation_id} early"
+                )
 
     def unsettled(self) -> Iterator[tuple[str, str]]:
         """Yield a rule and a message for each leftover of a booking. Bookings are short, so all should be over."""

@@ -44,9 +44,8 @@ class FailoverRules:
         ceph = self._pools.ceph.state
         # The IP addresses of hosts that cannot use Ceph, because they are cut off or fenced.
         unserved = ceph.cut | ceph.blocklist.keys()
-        return self.wanted - {
-            name for node_id, name, _ in self._routed_addresses() if self._pools.address_of(node_id) not in unserved
-        }
+        up = {name for node_id, name, _ in self._routed_addresses() if self._pools.address_of(node_id) not in unserved}
+        return self.wanted - up
 
     def restart_time_limit(self) -> None:
         """Restart the time limit, because of a further fault, or because a brake was released."""
@@ -62,7 +61,8 @@ class FailoverRules:
         self._frozen_ms |= dict.fromkeys(self._pools.frozen, now_ms)
         holders = defaultdict[str, list[str]](list)
         for node_id, _, address in self._routed_addresses():
-            if node_id not in self.excused and now_ms - self._frozen_ms.get(node_id, 0) > _THAW_MS:
+            was_just_frozen = now_ms - self._frozen_ms.get(node_id, 0) <= _THAW_MS
+            if node_id not in self.excused and not was_just_frozen:
                 holders[address].append(node_id)
         for address, node_ids in holders.items():
             if len(node_ids) > 1:
@@ -70,10 +70,11 @@ class FailoverRules:
 
     def _routed_addresses(self) -> list[tuple[str, str, str]]:
         """Return the node id, the VM's name and the IP address of each address that is routed to a running guest."""
+        # A simulated host's `rules` are the specs that its network follows, by allocation id.
         return [
-            (node_id, host.guests[key].plan.entry.name, address)
+            (node_id, host.guests[allocation_id].plan.entry.name, address)
             for node_id, host in self._pools.hosts.items()
-            for key in sorted(host.running() & host.rules.keys() & host.taps.keys())
-            if not host.rules[key].move.incoming
-            for address in host.rules[key].networks[0].addresses
+            for allocation_id in sorted(host.running() & host.rules.keys() & host.taps.keys())
+            if not host.rules[allocation_id].move.incoming
+            for address in host.rules[allocation_id].networks[0].addresses
         ]

@@ -136,10 +136,9 @@ class DurabilityRules:
         command_id, state = update.command_id, update.state
         durable = self._durable(machine)
         if durable is not None:
-            early = (state == messages.COMMAND_STATE_RUNNING and command_id not in durable.started) or (
-                state == messages.COMMAND_STATE_SUCCEEDED and command_id not in durable.ended
-            )
-            if early:
+            is_start_unwritten = state == messages.COMMAND_STATE_RUNNING and command_id not in durable.started
+            is_end_unwritten = state == messages.COMMAND_STATE_SUCCEEDED and command_id not in durable.ended
+            if is_start_unwritten or is_end_unwritten:
                 text = f"{machine} reported {command_id} as {messages.CommandState.Name(state)}"
                 self._violations.add("nothing is sent before it is durable", text)
         # BUSY is the one rejection that does not end the command.
@@ -161,7 +160,8 @@ class DurabilityRules:
 
     def _check_generations(self, machine: str, *, observed: int, applied: int) -> None:
         before = self._generations.get(machine, (0, 0))
-        if observed < before[0] or applied < before[1]:
+        observed_before, applied_before = before
+        if observed < observed_before or applied < applied_before:
             text = f"{machine} reported {before} (observed, applied), and then {(observed, applied)}"
             self._violations.add("a node never accepts an older spec", text)
         self._generations[machine] = (observed, applied)

@@ -45,10 +45,10 @@ class InstanceRules:
         self.workflows = Counter[str]()
         """How often backups and migrations have reached each state."""
         self.link = MemoryLink()
-        self.link.resumed = self.look
+        self.link.resumed = self.look  # check at the moment when a live migration could leave two guests running
         self._migration_allocations: set[str] = set()
         """The allocations that have belonged to a migration's hidden second instance. The migration may delete them."""
-        self._lines: dict[bytes, set[str]] = {}
+        self._holders_by_line: dict[bytes, set[str]] = {}
         """For each line that a guest has written: its instance id, and the allocations whose disks have held it."""
         self._numbers = itertools.count()
         self._ledger = ledger
@@ -79,10 +79,10 @@ class InstanceRules:
                 line = b"line %d" % next(self._numbers)
                 host.contents[allocation_id][""] += line + b"\n"  # the root disk has an empty volume id
                 spec = host.records[allocation_id].entry
-                self._lines[line] = {spec.instance_id, allocation_id}
+                self._holders_by_line[line] = {spec.instance_id, allocation_id}
                 # An incoming spec has the id of the hidden second instance. Operators delete by the real id, so add it.
                 if spec.move.incoming:
-                    self._lines[line].add(host.guests[allocation_id].instance_id)
+                    self._holders_by_line[line].add(host.guests[allocation_id].instance_id)
 
     def look(self) -> None:
         """Check what the hosts have done so far."""
@@ -120,14 +120,14 @@ class InstanceRules:
 
     def _check_written_lines(self) -> None:
         """Check that each written line is still on some disk, unless the operator has given that disk up."""
-        missing = set(self._lines)
+        missing = set(self._holders_by_line)
         for host in self.hosts.values():
             for allocation_id, disks in host.contents.items():
-                for line in self._lines.keys() & disks.get("", b"").splitlines():
-                    self._lines[line].add(allocation_id)
+                for line in self._holders_by_line.keys() & disks.get("", b"").splitlines():
+                    self._holders_by_line[line].add(allocation_id)
                     missing.discard(line)
         for line in sorted(missing):
-            if (holders := self._lines.pop(line)).isdisjoint(self.given_up):
+            if (holders := self._holders_by_line.pop(line)).isdisjoint(self.given_up):
                 self._violations.add("no wanted disk is destroyed", f"{line!r} of {sorted(holders)} is on no host")
 
     def unsettled(self, called_for: Container[str] = ()) -> Iterator[tuple[str, str]]:
@@ -141,7 +141,9 @@ class InstanceRules:
             allocation_id = row["allocation_id"]
             allocation = self._ledger.rows["allocations"][allocation_id,]
             host = self.hosts[allocation["node_id"]]
-            found = (allocation_id in host.disks, allocation_id in host.running(), allocation["state"] != "ended")
+            has_disk, runs = allocation_id in host.disks, allocation_id in host.running()
+            holds_capacity = allocation["state"] != "ended"
+            found = (has_disk, runs, holds_capacity)
             is_explained = self._is_explained_by_lost_commits(row, found, called_for)
             if not is_explained and found not in _SETTLED.get(row["state"], ()):
                 yield "rows and hosts agree", f"{row}: has a disk, runs, has room: {found}"
@@ -204,8 +206,9 @@ class InstanceRules:
             sum(row["memory_bytes"] for row in bookings if row["starts_at"] <= at_ms < row["ends_at"])
             for at_ms in {row["starts_at"] for row in bookings}
         ]
-        sold = sum(row["memory_bytes"] for row in rows if not row["booking_id"]) + max(booked_at_each_start, default=0)
-        return bool(sold > self._memory_of(node_id))
+        instances_bytes = sum(row["memory_bytes"] for row in rows if not row["booking_id"])
+        bookings_peak_bytes = max(booked_at_each_start, default=0)
+        return bool(instances_bytes + bookings_peak_bytes > self._memory_of(node_id))
 
     def _memory_of(self, node_id: str) -> int:
         return Host(node_id=node_id, room=self.hosts[node_id].room).total.memory_bytes

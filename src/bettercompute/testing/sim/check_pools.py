@@ -80,7 +80,9 @@ class PoolRules:
         """Let each guest write a line of its own, and check what has happened so far."""
         for node_id, host in self.hosts.items():
             assert host.pools is not None, "each host reaches the cluster"
-            for allocation_id in () if node_id in self.frozen else sorted(host.running()):
+            if node_id in self.frozen:
+                continue
+            for allocation_id in sorted(host.running()):
                 if not host.pools.has_pending_write(allocation_id):
                     outcome = host.pools.write(allocation_id, b"%d;" % next(self._numbers))
                     self.met[f"write-{outcome}"] += 1
@@ -128,13 +130,14 @@ class PoolRules:
             assert root is not None, "every instance is pooled"
             known = self._allocations.setdefault(guest.instance_id, {allocation_id})
             if allocation_id not in known and guest.instance_id not in self.touched:
-                self.met["failover"] += 1
+                self.met["failover"] += 1  # it runs in a new allocation, although the operator has asked for nothing
             known.add(allocation_id)
             image, _ = self._written.setdefault(guest.instance_id, (root.name, b""))
             if image != root.name and guest.instance_id not in self.given_up:
                 self._violations.add(NO_LOSS, f"{guest.instance_id} runs on {root.name}, and not on {image}")
 
     def _check_writes(self, state: CephState) -> None:
+        """Check that each root image still begins with all that it held at the last check. Guests only append."""
         for instance_id, (name, content) in sorted(self._written.items()):
             if instance_id in self.given_up:
                 continue
@@ -156,7 +159,8 @@ class PoolRules:
         rows = server.query("SELECT name, allocation_id, state, reason, part_of FROM instances ORDER BY instance_id")
         for row in rows:
             is_at_rest = row["state"] == "deleted" or (row["state"] in {"running", "stopped"} and not row["part_of"])
-            if not is_at_rest or (row["state"] == "running") != (row["allocation_id"] in running):
+            agrees_with_host = (row["state"] == "running") == (row["allocation_id"] in running)
+            if not is_at_rest or not agrees_with_host:
                 yield "rows and hosts agree", f"{dict(row)}, runs: {row['allocation_id'] in running}"
         for allocation_id in sorted(running - {row["allocation_id"] for row in rows}):
             yield "every guest is listed", f"{allocation_id} is not"

@@ -33,7 +33,7 @@ class RolloutRules:
         self._frames = frames
         self.cut_off: set[tuple[str, str]] = set()
         """The rollout and the node, for each node that is cut off now because of its step."""
-        self._newest: dict[str, str] = {}
+        self._newest_decision: dict[str, str] = {}
         """For each node, the `why` that a spec from the newest decision has in `node_specs`."""
 
     def judge(self, client: str, changes: Sequence[RowChange]) -> None:
@@ -65,18 +65,18 @@ class RolloutRules:
     def _note_spec_decision(self, node: Values) -> None:
         rollout = self._ledger.row("rollouts", node["rollout_id"])
         if rollout is not None and rollout["type"] == "spec":
-            self._newest[node["subject"]] = f"rollout {node['rollout_id']}"
+            self._newest_decision[node["subject"]] = f"rollout {node['rollout_id']}"
 
     def _check_spec(self, client: str, spec: Values) -> None:
         """Check that a published spec comes from the newest decision, because all decisions set the same section."""
         node_id, why = spec["node_id"], spec["why"]
         if why == OVERRULED:
-            self._newest[node_id] = why
-        elif why.startswith("rollout ") and why != self._newest.get(node_id):
-            text = f"{client} published {spec}, but the newest decision is: {self._newest.get(node_id)}"
+            self._newest_decision[node_id] = why
+        elif why.startswith("rollout ") and why != self._newest_decision.get(node_id):
+            text = f"{client} published {spec}, but the newest decision is: {self._newest_decision.get(node_id)}"
             self._violations.add("no node ends on a withdrawn value", text)
 
-    def _lost(self, rollout: Values) -> list[str]:
+    def _lost_nodes(self, rollout: Values) -> list[str]:
         """Return the unforgiven nodes that the rollout has cut off and that the database does not show as connected."""
         return [
             node["subject"]
@@ -96,7 +96,7 @@ class RolloutRules:
         if len(active) > rollout["at_once"]:
             yield "the concurrency limit is never exceeded", f"{active} are active"
         # Each active node may be the next to be lost.
-        elif len(lost := self._lost(rollout)) + len(active) > rollout["at_once"] + rollout["failures_max"]:
+        elif len(lost := self._lost_nodes(rollout)) + len(active) > rollout["at_once"] + rollout["failures_max"]:
             yield "no rollout loses more nodes than its limits allow", f"{lost} are lost, and {active} are active"
         if len(attempts := self._attempts(rollout, command["node_id"])) > 1:
             yield "no node gets the command twice", str(attempts)
@@ -104,6 +104,7 @@ class RolloutRules:
     def _check_end(self, rollout: Values) -> Iterator[tuple[str, str]]:
         # `met` counts the situations that the simulation has covered.
         self._frames.met[f"rollout-{rollout['state']}"] += 1
+        # A "missed turn" is a command that expired before it began.
         self._frames.met.update(
             "rollout-turn-missed" for row in self._commands(rollout) if self._expired_unstarted(row)
         )
@@ -120,6 +121,7 @@ class RolloutRules:
                 yield "a node has succeeded only if its command has", f"{node}: {attempts}"
 
     def _attempts(self, rollout: Values, node_id: str) -> list[Values]:
+        """Return the rollout's commands for a node, without the expired ones that it may replace."""
         return [
             row for row in self._commands(rollout) if row["node_id"] == node_id and not self._expired_unstarted(row)
         ]

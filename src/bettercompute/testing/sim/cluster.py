@@ -152,7 +152,7 @@ class Cluster:
         await server.close()
         await database.close()
         await services_database.close()
-        self._end(host)
+        self._end_gateway_process(host)
 
     async def stop_gateway(self, host: GatewayHost) -> None:
         """Stop a gateway as SIGTERM does, and wait for its end."""
@@ -165,10 +165,10 @@ class Cluster:
         """Kill the process, as SIGKILL does."""
         if host.process is not None:
             self.kill(host.process)
-            self._end(host)
+            self._end_gateway_process(host)
             self._network.cut(gateway=host.name)
 
-    def _end(self, host: GatewayHost) -> None:
+    def _end_gateway_process(self, host: GatewayHost) -> None:
         if host.process is not None:
             host.process.kill()
         host.process, host.gateway = None, None
@@ -200,7 +200,7 @@ class Cluster:
             if self.idle_poll_ms and name not in _FAILOVER_CONTROLLERS:
                 loop.controller = _SlowPollingController(loop.controller, interval_ms=self.idle_poll_ms)
         worker.start()
-        await asyncio.Event().wait()
+        await asyncio.Event().wait()  # until the process is killed
 
     async def _signing(self, world: World) -> Signing | None:
         """Read the worker key. That fails while the clock is wrong, so retry after systemd's restart delay."""

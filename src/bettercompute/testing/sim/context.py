@@ -149,7 +149,7 @@ class SimulationContext:
                 return
 
     def _why_identity_lost(self, node: SimulatedNode) -> str:
-        """Return why a node needs a new identity, or an empty string."""
+        """Return why a node needs a new identity, as the end of "its certificate ...". Empty: it needs none."""
         node_row = self.ledger.row("nodes", node.node_id)
         if node.joining:
             # `node.why` is the node's last error. It says "make another token" if the node was replaced after the token
@@ -164,15 +164,15 @@ class SimulationContext:
         copied = node.node_id in self.frames.copied
         if copied and node_row["quarantined_at"] is not None:
             return "was quarantined because of its clone"
-        row = self.ledger.row("node_certs", node.serial)
-        if row is None:  # the restored database does not know it, and so does not accept it for a renewal
+        certificate = self.ledger.row("node_certs", node.serial)
+        if certificate is None:  # the restored database does not know it, and so does not accept it for a renewal
             return "has expired" if self.certificate_ends.get(node.serial, FOR_EVER) <= self.server.now_ms() else ""
-        if row["revoked_at"] is not None:
+        if certificate["revoked_at"] is not None:
             return "was revoked"
-        if row["not_after"] <= self.server.now_ms():
+        if certificate["not_after"] <= self.server.now_ms():
             return "has expired"
         # A clone that renews supersedes the original's certificate. Without a clone that is a bug, so do not repair it.
-        return "was superseded by that of its copy" if copied and row["superseded_at"] is not None else ""
+        return "was superseded by that of its copy" if copied and certificate["superseded_at"] is not None else ""
 
     def database_restored(self) -> None:
         """Reload the ledger after a restore, so that the checks use the restored rows."""

@@ -98,11 +98,8 @@ def _events(context: SimulationContext) -> Iterator[tuple[str, str]]:
     for node in context.nodes:
         journal_id, last_seq = node.journal
         event_id_by_seq = context.frames.sent_events.get((node.node_id, journal_id), {})
-        missing = [
-            seq
-            for seq in sorted(set(range(1, last_seq + 1)) - stored_seqs.get((node.node_id, journal_id), set()))
-            if (node.node_id, event_id_by_seq.get(seq)) not in stored_ids
-        ]
+        unstored_seqs = set(range(1, last_seq + 1)) - stored_seqs.get((node.node_id, journal_id), set())
+        missing = [seq for seq in sorted(unstored_seqs) if (node.node_id, event_id_by_seq.get(seq)) not in stored_ids]
         if missing:
             yield "every journaled event is stored", f"{node.node_id} {journal_id}: {missing} of {last_seq}"
 
@@ -111,7 +108,9 @@ def _sessions(context: SimulationContext) -> Iterator[tuple[str, str]]:
     for host in context.gateways:
         # An incarnation is a gateway's state under one lease. Its registry holds the open sessions.
         incarnation = None if host.gateway is None else host.gateway.incarnation
-        for session in () if incarnation is None else incarnation.registry:
+        if incarnation is None:
+            continue
+        for session in incarnation.registry:
             row = context.ledger.row("node_sessions", session.node_id)
             if row is None or row["session_id"] != session.state.session_id:
                 yield "no stream without a row", f"{host.name} holds {session.state.session_id}, the row says {row}"
