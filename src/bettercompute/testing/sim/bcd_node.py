@@ -65,7 +65,7 @@ FLIPS = (1, 1, 2, 8)
 
 @dataclass(slots=True)
 class BcdNode:
-    """One host with bcd."""
+    """One host with bcd. It implements `SimulatedNode`."""
 
     name: str
     """The name of the simulated machine. A clone or a second daemon has its own name, but the same `node_id`."""

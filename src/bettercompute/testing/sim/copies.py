@@ -50,7 +50,7 @@ def take(server: SimulatedServer, *, name: str) -> Copy:
 def put_back(server: SimulatedServer, copy: Copy) -> None:
     """Restore a copy."""
     names = ", ".join(f"public.{table}" for table, _ in copy.tables)
-    script = f"SET session_replication_role = replica; TRUNCATE {names};"
+    script = f"SET session_replication_role = replica; TRUNCATE {names};"  # this role turns triggers off
     for table, columns in copy.tables:
         listed = ", ".join(columns)
         rows = f"SELECT {listed} FROM {copy.schema}.{table}"  # noqa: S608 - names of our own tables

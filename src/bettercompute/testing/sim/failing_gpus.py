@@ -25,6 +25,8 @@ from bettercompute.testing.sim.context import SimulationContext
 __all__ = ["WitnessedGpus", "check_delivered", "fail_for_ever"]
 
 _FATAL_XID: Final = 79
+_HARMLESS_XID: Final = 13
+# A fault is drawn from these, so the repeated ones are four times as likely. "xid" stands for `_FATAL_XID`.
 _FAULTS: Final = (*[gpu_faults.FABRIC_DOWN, gpu_faults.NVML_FAILED] * 4, gpu_faults.GONE, gpu_faults.UNCORRECTED, "xid")
 _TICK_MS: Final = 10
 # A node learns the control plane's time over the network, so each moment that it states may be off by this much.
@@ -115,13 +117,15 @@ class WitnessedGpus(MemoryGpus):
 async def fail_for_ever(context: SimulationContext) -> None:
     """Inject GPU faults at random, along with harmless Xid 13 errors such as a customer's program causes."""
     rng, every_s = context.rng, context.scenario.work.gpu_fault_every_s
-    while every_s:
+    if not every_s:
+        return
+    while True:
         await asyncio.sleep(rng.expovariate(1 / every_s))
         gpus = context.bookings.nodes[rng.choice(sorted(context.bookings.nodes))]
         address, fault = rng.choice(gpus.devices).device_id, rng.choice(_FAULTS)
         # `met` counts how often each rare situation has occurred in the run.
         context.frames.met["gpu-fault"] += 1
-        gpus.log_xid(address, _FATAL_XID if fault == "xid" else 13)
+        gpus.log_xid(address, _FATAL_XID if fault == "xid" else _HARMLESS_XID)
         if fault != "xid":
             gpus.faults[address] = fault
             asyncio.get_running_loop().call_later(rng.uniform(2, 15), gpus.faults.pop, address, "")
@@ -131,11 +135,14 @@ async def check_delivered(context: SimulationContext) -> None:
     """Compare the usage with a count of the moments at which each booked GPU was open to its customer and working."""
     counted_ms = transitions = 0
     for (allocation_id,), row in context.ledger.rows["allocations"].items():
-        gpus, name = context.bookings.nodes[row["node_id"]], slice_of(allocation_id)
+        gpus = context.bookings.nodes[row["node_id"]]
+        slice_name = slice_of(allocation_id)
         assert isinstance(gpus, WitnessedGpus), "the scenario has failing GPUs"
-        for gpu in gpus.given(name) if name in gpus.opened_ms else ():
-            moments = range(gpus.opened_ms[name], row["ends_at"], _TICK_MS)
-            counted_ms += _TICK_MS * sum(gpus.is_usable(name, gpu, at_ms) for at_ms in moments)
+        handed_over = gpus.given(slice_name) if slice_name in gpus.opened_ms else []
+        for gpu in handed_over:
+            moments = range(gpus.opened_ms[slice_name], row["ends_at"], _TICK_MS)
+            counted_ms += _TICK_MS * sum(gpus.is_usable(slice_name, gpu, at_ms) for at_ms in moments)
+            # The handover, and each change of health during the booking, may be dated `_EDGE_MS` wrong.
             transitions += 1 + sum(moments.start <= at_ms < moments.stop for at_ms, _ in gpus.changes[gpu])
         for gpu in gpus.given_faulty:
             context.violations.add("no new customer gets a GPU with a fault", f"{row['node_id']} has given {gpu}")

@@ -63,7 +63,7 @@ _BOUND_S: Final = 60
 _DETOUR_S: Final = 90
 # Added to the time limit when an offline host is declared lost: the wait until its addresses may be reused.
 _EVICTION_S: Final = 65
-_LOOK_S: Final = 0.2
+_CHECK_EVERY_S: Final = 0.2
 _ALERT_S: Final = 5.0
 
 
@@ -71,8 +71,9 @@ class FailoverDrill:
     """Draws an outage and its obstacles. It must be made before the daemons run."""
 
     def __init__(self, context: SimulationContext, drill: Drill, whole_run: contextlib.ExitStack) -> None:
-        self._context, rng = context, context.rng
-        [self._outage] = rng.choices(list(_OUTAGES), [getattr(drill, name) for name in _OUTAGES])
+        self._context = context
+        rng = context.rng
+        [self._outage] = rng.choices(list(_OUTAGES), weights=[getattr(drill, name) for name in _OUTAGES])
         self.drawn = drawn = drill.drawn(rng)
         nodes = [node for node in context.nodes if isinstance(node, BcdNode) and node.host is not None]
         self._victim, *self._others = rng.sample(nodes, len(nodes))
@@ -86,8 +87,9 @@ class FailoverDrill:
         context.pools.waits_s[self._victim.node_id] = self._wait_s
         if drawn.older_bcd:
             whole_run.enter_context(older_bcd.simulate_on_host(self._victim))
-        for node in self._others[1:] if drawn.crowded else ():
-            context.pools.hosts[node.node_id].room.memory_bytes = _SMALL_HOST_GIB << 30
+        if drawn.crowded:
+            for node in self._others[1:]:  # all but the neighbour
+                context.pools.hosts[node.node_id].room.memory_bytes = _SMALL_HOST_GIB << 30
 
     async def prepare(self) -> None:
         """Give the victim its VMs. The neighbour gets one too, so that placement prefers the spare."""
@@ -112,7 +114,8 @@ class FailoverDrill:
         with contextlib.ExitStack() as obstacles:
             obstacles.callback(context.pools.struck.clear)
             await self._obstruct(obstacles)
-            obstacles.callback(context.operator_process.spawn(self._follow_alerts()).cancel)
+            following_alerts = context.operator_process.spawn(self._follow_alerts())
+            obstacles.callback(following_alerts.cancel)
             names = [self._outage, *(name for name in self.drawn.names() if name not in _OUTAGES)]
             context.log(f"{victim.node_id} fails: {', '.join(names)}")
             context.pools.met.update(names)
@@ -161,6 +164,7 @@ class FailoverDrill:
             pool_faults.replace_keys(context)
 
     async def _follow_alerts(self) -> None:
+        """Act as the operator: read the alert regularly, and release each justified brake of the victim once."""
         context = self._context
         while True:
             await asyncio.sleep(_ALERT_S)
@@ -206,7 +210,7 @@ class FailoverDrill:
     async def _until(self, is_done: Callable[[], bool]) -> None:
         """Check the rules until `is_done` or a violation. Any other fault restarts the time limit."""
         while not (is_done() or self._context.violations.found):
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_CHECK_EVERY_S)
             if self._context.running_faults or self._faults_seen != self._context.faults.total():
                 self._faults_seen = self._context.faults.total()
                 self._rules.restart_time_limit()

@@ -23,7 +23,7 @@ ANSWERS: Mapping[str, Answer] = {kind: Answer(delay_ms=int(seconds * 1000)) for 
 
 @dataclass(slots=True)
 class FakeNode:
-    """One host with a FakeDaemon."""
+    """One host with a FakeDaemon. It implements `SimulatedNode`."""
 
     joined: Joined
     """Its identity: the node id and the certificate."""
@@ -61,7 +61,7 @@ class FakeNode:
     def idle(self) -> bool:
         """Return whether all its results and events are acked."""
         daemon = self.daemon
-        return daemon is not None and not daemon.commands.held and not len(daemon.events)
+        return daemon is not None and not daemon.commands.held and len(daemon.events) == 0
 
     @property
     def owed(self) -> str:

@@ -25,11 +25,13 @@ from bettercompute.testing.sim.context import OPERATOR, SimulationContext
 from bettercompute.testing.sim.network import Direction
 
 Fault = Callable[[SimulationContext, float], Awaitable[None]]
+# A partition blocks one direction or both. These are values of `Direction.up`, which means towards the gateway.
+_PARTITIONS = ((True,), (False,), (True, False))
 
 
 async def gateway_crash(context: SimulationContext, for_s: float) -> None:
     """Kill a gateway and start it again."""
-    host = _gateway(context)
+    host = _choose_gateway(context)
     if host is None:
         return
     context.log(f"{host.name} is killed, for {for_s:.1f} s")
@@ -40,7 +42,7 @@ async def gateway_crash(context: SimulationContext, for_s: float) -> None:
 
 async def gateway_restart(context: SimulationContext, for_s: float) -> None:
     """Stop a gateway by SIGTERM and start it again."""
-    host = _gateway(context)
+    host = _choose_gateway(context)
     if host is None:
         return
     context.log(f"{host.name} is stopped, for {for_s:.1f} s")
@@ -59,13 +61,13 @@ async def gateway_restart(context: SimulationContext, for_s: float) -> None:
 
 async def gateway_pause(context: SimulationContext, for_s: float) -> None:
     """Pause a gateway with SIGSTOP, then resume it."""
-    host = _gateway(context)
+    host = _choose_gateway(context)
     if host is None or host.process is None:
         return
     context.log(f"{host.name} is paused, for {for_s:.1f} s")
     process = host.process
     process.pause()
-    context.network.refresh()
+    context.network.refresh()  # the network holds back the messages of a paused process
     await asyncio.sleep(for_s)
     process.resume()
     context.network.refresh()
@@ -73,7 +75,7 @@ async def gateway_pause(context: SimulationContext, for_s: float) -> None:
 
 async def gateway_drain(context: SimulationContext, for_s: float) -> None:
     """Drain a gateway, and undo it."""
-    host = _gateway(context)
+    host = _choose_gateway(context)
     if host is None or host.gateway is None:
         return
     name = host.gateway.gateway_id
@@ -110,21 +112,20 @@ async def worker_pause(context: SimulationContext, for_s: float) -> None:
 async def partition(context: SimulationContext, for_s: float) -> None:
     """Block the network between a node and a gateway, in one direction or both."""
     node, host = context.rng.choice(context.nodes), context.rng.choice(context.gateways)
-    # True is the direction from the node to the gateway.
-    directions = context.rng.choice([(True,), (False,), (True, False)])
-    await _blocked(context, [Direction(node.node_id, host.name, up) for up in directions], for_s)
+    directions = context.rng.choice(_PARTITIONS)
+    await _block_for_a_while(context, [Direction(node.node_id, host.name, up) for up in directions], for_s)
 
 
 async def gateway_partition(context: SimulationContext, for_s: float) -> None:
     """Block the network between a gateway and all nodes, in one direction or both."""
     host = context.rng.choice(context.gateways)
-    directions = context.rng.choice([(True,), (False,), (True, False)])
-    await _blocked(
+    directions = context.rng.choice(_PARTITIONS)
+    await _block_for_a_while(
         context, [Direction(node.node_id, host.name, up) for node in context.nodes for up in directions], for_s
     )
 
 
-async def _blocked(context: SimulationContext, directions: list[Direction], for_s: float) -> None:
+async def _block_for_a_while(context: SimulationContext, directions: list[Direction], for_s: float) -> None:
     context.log(f"the network blocks {directions[0]} and {len(directions) - 1} more, for {for_s:.1f} s")
     context.network.block(directions)
     await asyncio.sleep(for_s)
@@ -148,7 +149,7 @@ async def network_slow(context: SimulationContext, for_s: float) -> None:
     context.network.latency_s = normal_latency_s
 
 
-def _gateway(context: SimulationContext) -> GatewayHost | None:
+def _choose_gateway(context: SimulationContext) -> GatewayHost | None:
     """Choose a gateway, and return it if its process runs."""
     host = context.rng.choice(context.gateways)
     return host if host.up and host.process is not None and not host.process.paused else None

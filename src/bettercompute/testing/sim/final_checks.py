@@ -49,12 +49,11 @@ BURST = 12
 class _SentCommands:
     """The commands that were sent for this check."""
 
-    done: list[str] = field(default_factory=list)
-    """Commands that must succeed."""
-    cancelled: dict[str, bool] = field(default_factory=dict)
+    must_succeed: list[str] = field(default_factory=list)
+    to_cancel: dict[str, bool] = field(default_factory=dict)
     """Commands to cancel once they run, mapped to whether the cancel was sent."""
     first_session: dict[str, str] = field(default_factory=dict)
-    """For each command in `cancelled`, the session in which it was first dispatched."""
+    """For each command in `to_cancel`, the session in which it was first dispatched."""
 
     def due_to_cancel(self, row: Values) -> bool:
         """Return whether a command is running, or may be running although the report of its start was lost.
@@ -99,8 +98,9 @@ async def _check_idle(context: SimulationContext) -> None:
     for node_id, old in before.items():
         new = context.ledger.row("node_sessions", node_id)
         assert old is not None, "everything has settled"
-        allowed_reconnects = context.frames.ends_with_a_reason[node_id] - ends_before[node_id]
-        allowed_reconnects += min(len(serials[node_id] - {old["cert_serial"]}), renewals_max)
+        explained_ends = context.frames.ends_with_a_reason[node_id] - ends_before[node_id]
+        renewals = len(serials[node_id] - {old["cert_serial"]})
+        allowed_reconnects = explained_ends + min(renewals, renewals_max)
         if new is None or new["session_epoch"] - old["session_epoch"] > allowed_reconnects:
             context.violations.add("no session ends without a reason", f"{node_id}: {old} -> {new}")
 
@@ -110,8 +110,10 @@ async def _check_work(context: SimulationContext) -> None:
     sent = _SentCommands()
     for node in context.nodes:
         for _ in range(BURST if node is context.nodes[0] else 1):
-            sent.done.append(await work.enqueue(context, node.node_id, kind=KIND_TO_COMPLETE, within_ms=DEADLINE_MS))
-        sent.cancelled[await work.enqueue(context, node.node_id, kind=KIND_TO_CANCEL, within_ms=DEADLINE_MS)] = False
+            command_id = await work.enqueue(context, node.node_id, kind=KIND_TO_COMPLETE, within_ms=DEADLINE_MS)
+            sent.must_succeed.append(command_id)
+        command_id = await work.enqueue(context, node.node_id, kind=KIND_TO_CANCEL, within_ms=DEADLINE_MS)
+        sent.to_cancel[command_id] = False
         await work.set_spec(context, node_id=node.node_id)
         node.record_event("{}")
     pending = await _until(context, lambda: _unfinished_work(context, sent), within_s=DONE_WITHIN_S, sent=sent)
@@ -121,8 +123,8 @@ async def _check_work(context: SimulationContext) -> None:
 
 def _unfinished_work(context: SimulationContext, sent: _SentCommands) -> list[tuple[str, str]]:
     expected = {
-        **dict.fromkeys(sent.done, CommandState.SUCCEEDED),
-        **dict.fromkeys(sent.cancelled, CommandState.CANCELLED),
+        **dict.fromkeys(sent.must_succeed, CommandState.SUCCEEDED),
+        **dict.fromkeys(sent.to_cancel, CommandState.CANCELLED),
     }
     rows = {command_id: context.ledger.row("commands", command_id) for command_id in expected}
     missing = [
@@ -142,7 +144,7 @@ async def _until(
 ) -> list[tuple[str, str]]:
     """Wait until `pending` returns nothing or the time is over, and return what it returned last.
 
-    `pending` returns pairs of a rule and a message. Meanwhile, cancel each command in `sent.cancelled` once it runs.
+    `pending` returns pairs of a rule and a message. Meanwhile, cancel each command in `sent.to_cancel` once it runs.
     """
     loop = asyncio.get_running_loop()
     until_s = loop.time() + within_s
@@ -156,10 +158,10 @@ async def _until(
 
 
 async def _cancel_running(context: SimulationContext, sent: _SentCommands) -> None:
-    for command_id, cancel_sent in sent.cancelled.items():
+    for command_id, cancel_sent in sent.to_cancel.items():
         row = context.ledger.row("commands", command_id)
         if not cancel_sent and row is not None and sent.due_to_cancel(row):
-            sent.cancelled[command_id] = True
+            sent.to_cancel[command_id] = True
             await cancel(context.services, command_id=command_id, cancelled_by=OPERATOR)
 
 

@@ -73,7 +73,7 @@ class Registrar:
         self._world = world
         self._token_ids: dict[str, str] = {}
         """The id of the newest join token of each node."""
-        self._admins = 0
+        self._admins_created = 0
         self._key_folder = KeyFolder(folder / "control-plane")
         pki_setup.initialise(self._key_folder, world=world)
         self._keys = load_service_keys(self._key_folder)
@@ -123,10 +123,15 @@ class Registrar:
         # The node may be locked, or its clone connected. Then only an administrator's join token can replace it.
         # Create a new administrator each time: after the database's clock steps back, an existing administrator would
         # seem to have been created after the join token.
-        self._admins += 1
-        name = f"operator-{self._admins}"
+        self._admins_created += 1
+        name = f"operator-{self._admins_created}"
         await api_tokens.create(
-            queries, token_id=name, name=name, sha256=self._admins.to_bytes(32), role="admin", created_by="simulator"
+            queries,
+            token_id=name,
+            name=name,
+            sha256=self._admins_created.to_bytes(32),
+            role="admin",
+            created_by="simulator",
         )
         secret = self._world.ids.random_bytes(join_token.SECRET_BYTES)
         token = NewToken(
@@ -183,19 +188,21 @@ class Registrar:
     def join_many(self, node_ids: Sequence[str]) -> list[Joined]:
         """Issue first identities for many nodes and store them in one go."""
         joined = [self._issue(node_id, public_key=None, life_ms=DAYS_365_MS) for node_id in node_ids]
-        columns = ([node.node_id for node in joined], [node.serial for node in joined])
+        ids = [node.node_id for node in joined]
+        serials = [node.serial for node in joined]
         query = self._server.write
         query(
             "INSERT INTO nodes (node_id, site, role, attestor)"
             " SELECT id, 'default', 'node', 'join-token' FROM unnest($1::text[]) AS id",
-            columns[0],
+            ids,
         )
-        query("INSERT INTO node_sessions (node_id) SELECT unnest($1::text[])", columns[0])
+        query("INSERT INTO node_sessions (node_id) SELECT unnest($1::text[])", ids)
         query(
             "INSERT INTO node_certs (serial, node_id, identity_generation, csr_sha256, chain, not_before, not_after)"
             " SELECT serial, id, 1, sha256(serial::bytea), '', compute_now() - interval '1 hour',"
             " compute_now() + $3 * interval '1 millisecond' FROM unnest($1::text[], $2::text[]) AS u (id, serial)",
-            *columns,
+            ids,
+            serials,
             DAYS_365_MS,
         )
         self._server.script("ANALYZE nodes, node_sessions, node_certs")
