@@ -25,7 +25,7 @@ __all__ = ["NODE_FIELD_BRANCHES", "expand", "scope_arguments", "selector_argumen
 NODE_FIELD_BRANCHES: Final = " ".join(f"WHEN '{name}' THEN {field.sql}" for name, field in NODE_FIELDS.items())
 
 # A node matches if it fails no requirement. `held.value` is the node's value for a requirement's key, or NULL. It
-# *fits* if it is in `value_set`, or if any value will do. The node fails if that fit equals `negated`.
+# *fits* if it exists and is in `value_set` (NULL: any value). The node fails if that fit equals `negated`.
 # OFFSET 0 keeps PostgreSQL from looking the label up again for each use of `held.value`.
 _SELECTOR_MATCHES: Final = """NOT EXISTS (
   SELECT FROM unnest(:keys::text[], :sources::text[], :value_sets::text[], :negations::boolean[])

@@ -171,10 +171,8 @@ async def delete(transaction: Transaction, network: Network) -> None:
 
 async def used(queries: Queries, ranges: Sequence[Range]) -> list[int]:
     """Return for each range how many of its leases an instance has."""
-    return [
-        row["used"]
-        for row in await queries.fetch("networks.used", shared=SHARED_PREFIX_HOLDER, **_address_bounds(ranges))
-    ]
+    rows = await queries.fetch("networks.used", shared=SHARED_PREFIX_HOLDER, **_address_bounds(ranges))
+    return [row["used"] for row in rows]
 
 
 async def count_blocked_leases(queries: Queries, ranges: Sequence[Range]) -> list[int]:
@@ -246,9 +244,8 @@ async def release_shared_prefix(transaction: Transaction, prefix: Lease) -> None
 
 async def instance_ids(queries: Queries, network: Network) -> list[str]:
     """Return the ids of all holders of a network's addresses. Not all of them are instances."""
-    return [
-        row["instance_id"] for row in await queries.fetch("networks.instance_ids", **_address_bounds(network.ranges))
-    ]
+    rows = await queries.fetch("networks.instance_ids", **_address_bounds(network.ranges))
+    return [row["instance_id"] for row in rows]
 
 
 async def list_instance_leases(queries: Queries, instance_ids: Sequence[str]) -> set[tuple[str, Lease]]:

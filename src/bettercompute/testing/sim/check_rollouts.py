@@ -104,7 +104,6 @@ class RolloutRules:
     def _check_end(self, rollout: Values) -> Iterator[tuple[str, str]]:
         # `met` counts the situations that the simulation has covered.
         self._frames.met[f"rollout-{rollout['state']}"] += 1
-        # A "missed turn" is a command that expired before it began.
         self._frames.met.update(
             "rollout-turn-missed" for row in self._commands(rollout) if self._expired_unstarted(row)
         )
