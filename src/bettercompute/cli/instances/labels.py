@@ -119,7 +119,7 @@ def _request(changes: Sequence[str] | None, title: str | None, *, replace: bool)
 def _pairs(texts: Sequence[str], *, fix: str) -> dict[str, str]:
     if malformed := [text for text in texts if "=" not in text]:
         raise typer.BadParameter(f"{shown(malformed[0])} is no label: {fix}")
-    return dict(text.partition("=")[::2] for text in texts)
+    return {key: value for key, _, value in (text.partition("=") for text in texts)}
 
 
 def _change(

@@ -30,6 +30,7 @@ def read_list_file(file: str) -> tuple[str, bool]:
         return files.decode(data), False
     except ValueError:
         if data.startswith(codecs.BOM_UTF8) or _NOT_WINDOWS_TEXT.search(data):
-            raise
+            raise  # it is damaged UTF-8, or no text at all
     output.note("the list is not UTF-8, so it is read as Windows-1252")
-    return files.decode(data.decode("cp1252").encode()), True
+    as_utf8 = data.decode("cp1252").encode()
+    return files.decode(as_utf8), True  # `decode` also normalizes line ends

@@ -88,14 +88,15 @@ def import_list(
       better-compute mac-addresses import robot.json --node 192.0.2.10=node-1 --node 192.0.2.20=node-2
     """
     try:
-        found = mac_lists.parse_mac_list(read_list_file(file)[0])
+        text, _ = read_list_file(file)
+        found = mac_lists.parse_mac_list(text)
     except ValueError as error:
         raise typer.BadParameter(f"{file}: {error}") from None
     for fault in found.faults[:_FAULTS_SHOWN]:
         output.print_error(output.one_line(fault))
     if found.faults:
         raise typer.BadParameter(f"{file} has {output.pluralize(len(found.faults), 'bad row')}, so nothing was changed")
-    hosts = _hosts({row.server for row in found.rows.values()}, nodes or ())
+    hosts = _node_ids_by_server({row.server for row in found.rows.values()}, nodes or ())
     items = [
         drop_unset_fields(
             {"address": row.address, "mac_address": row.mac_address, "node_id": _node_id(hosts[row.server])}
@@ -115,7 +116,7 @@ def import_list(
     _send(api, items, network=network, reserve=reserve, dry_run=dry_run, json=json)
 
 
-def _hosts(servers: Collection[str], options: Sequence[str]) -> dict[str, str | None]:
+def _node_ids_by_server(servers: Collection[str], options: Sequence[str]) -> dict[str, str | None]:
     """Map the list's servers to node ids, according to the values of `--node` in `options`.
 
     Servers that the options do not select are left out. A value of None lets the API choose the host.
@@ -125,7 +126,7 @@ def _hosts(servers: Collection[str], options: Sequence[str]) -> dict[str, str | 
     - `--node SERVER=NODE`, repeated: only these servers are selected.
     """
     if not options:
-        if any(servers):
+        if any(servers):  # a row without a server has an empty name there
             output.note("the list's servers are taken as the names of hosts: --node SERVER=NODE translates them")
         return {server: server or None for server in servers}
     listed = ", ".join(map(shown, sorted(servers)[:5]))

@@ -29,7 +29,7 @@ _TITLES: Final = {
 _FIELDS: Final = {title: name for name, titles in _TITLES.items() for title in titles.split()}
 # Dedibox's older API uses these two keys. They count only in JSON, because in a table they usually mean something else.
 _JSON_FIELDS: Final = {**_FIELDS, "source": "address", "destination": "server"}
-_NONE: Final = ("", "-", "\N{EN DASH}", "\N{EM DASH}", "none", "null", "n/a")
+_EMPTY_CELLS: Final = ("", "-", "\N{EN DASH}", "\N{EM DASH}", "none", "null", "n/a")
 _IPV4: Final = re.compile(r"[0-9]+(?:\.[0-9]+){3}\b")
 # A global IPv6 address or prefix. The lookahead requires `::` or eight groups, so that no MAC address matches.
 _IPV6: Final = re.compile(r"(?i)[23][0-9a-f]{3}(?=.*::|(?::\w+){7})(?::[0-9a-f]{0,4}){2,7}(?:/[0-9]+)?")
@@ -65,7 +65,7 @@ class MacList:
     def add(self, place: str, cells: Mapping[str, str]) -> None:
         """Add a row, or record its fault. `place` says where the row is, such as `line 3`."""
         address, mac, server = (cells.get(name, "") for name in _TITLES)
-        if mac.lower() in _NONE:
+        if mac.lower() in _EMPTY_CELLS:
             self.without_mac += 1
         elif _IPV6.fullmatch(address):
             self.ipv6 += 1
@@ -75,7 +75,7 @@ class MacList:
             fix = "write the MAC address with colons, in a column that is formatted as text"
             self.faults.append(f"{place}: {shown(mac)} looks like a spreadsheet's number or time: {fix}")
         else:
-            self._add_pair(place, address, mac, "" if server.lower() in _NONE else server)
+            self._add_pair(place, address, mac, "" if server.lower() in _EMPTY_CELLS else server)
 
     def _add_pair(self, place: str, address: str, mac: str, server: str) -> None:
         try:
@@ -93,10 +93,9 @@ class MacList:
 def parse_mac_list(text: str) -> MacList:
     """Return the rows of a list. Raises `ValueError` if the text is no list of addresses."""
     found = MacList()
-    first = next(
-        (line for line in map(str.strip, text.splitlines()) if line and not line.startswith(_COMMENT_PREFIXES)), ""
-    )
-    if first.startswith(("[", "{")):
+    content = (line for line in map(str.strip, text.splitlines()) if line and not line.startswith(_COMMENT_PREFIXES))
+    is_json = next(content, "").startswith(("[", "{"))
+    if is_json:
         for number, cells in enumerate(_objects(_json_values(text)), start=1):
             found.add(f"item {number}", cells)
     else:
@@ -126,14 +125,15 @@ def _read_lines(lines: Sequence[str], found: MacList) -> None:
 
 def _check_distinct(titles: Sequence[str], fields: Sequence[str]) -> None:
     for name in _TITLES:
-        if len(same := [title for title, column in zip(titles, fields, strict=True) if column == name]) > 1:
+        same = [title for title, column in zip(titles, fields, strict=True) if column == name]
+        if len(same) > 1:
             raise ValueError(f"the columns {' and '.join(map(shown, same))} mean the same: remove or rename one")
 
 
 def _has_stray_mac(cells: Sequence[str], fields: Sequence[str]) -> bool:
     """Return whether a row only seems to have no MAC address, because of a wrong, missing or extra separator."""
     named = dict(zip(fields, cells, strict=False))
-    if named.get("mac", "").lower() not in _NONE:
+    if named.get("mac", "").lower() not in _EMPTY_CELLS:
         return False
     # If the row has the right number of cells, search only its IP address cell: other columns may rightly hold
     # unrelated MAC addresses.

@@ -93,7 +93,7 @@ def move(
         _preview_moves(client, expand_names(instance), move_options, json=json)
         return
     request = {"host_is_off": host_is_off} if cancel else move_options
-    query = _query(skip_store_check and not cancel)
+    query = _store_check_query(skip_store_check and not cancel)
     sent, exit_code = send_each(
         expand_names(instance),
         lambda name: selector_hints.post(client, path_of("instances", name, *action) + query, request),
@@ -149,7 +149,8 @@ def _note_outcome(instance: _Response, *, cancel: bool) -> None:
 
 def move_without_restart(client: ApiClient, instance_id: str, *, wait_ms: int) -> tuple[_Response, str]:
     """Migrate an instance, live unless it is stopped. Return the instance and an error message, empty on success."""
-    found = client.get(path := path_of("instances", instance_id))
+    path = path_of("instances", instance_id)
+    found = client.get(path)
     try:
         migrating = client.post(f"{path}/move", {"live": found["state"] != "stopped"})
     except Refused as refused:
@@ -159,6 +160,7 @@ def move_without_restart(client: ApiClient, instance_id: str, *, wait_ms: int) -
 
 
 def _live_choice(live: bool, no_live: bool) -> bool | None:
+    """Return the API's field `live`. None: live where possible, and otherwise cold."""
     if live and no_live:
         raise typer.BadParameter(
             "--live and --no-live contradict each other: give one, or none for live where possible"
@@ -207,7 +209,7 @@ def _note_final_message(instance: Mapping[str, Any]) -> None:
         output.note(f"{instance['name']} has migrated live, with a pause of {workflow['pause_ms']} ms")
 
 
-def _query(skip_store_check: bool) -> str:
+def _store_check_query(skip_store_check: bool) -> str:
     return "?skip_store_check=true" if skip_store_check else ""
 
 
@@ -219,7 +221,8 @@ def _wait_for_move(client: ApiClient, instance: _Response, *, until_s: float) ->
     def read() -> _Response:
         nonlocal shown_percent, is_live
         found: _Response = client.get(path)
-        if (percent := (found["workflow"] or {}).get("percent") or 0) >= shown_percent + 10 and percent < 100:
+        percent = (found["workflow"] or {}).get("percent") or 0
+        if shown_percent + 10 <= percent < 100:
             shown_percent = percent
             output.note(f"{found['name']}: {percent} % copied")
         # The instance shows only its latest workflow, and a drain may have begun another migration already.
@@ -248,7 +251,7 @@ def _why_not_moved(instance: Mapping[str, Any], *, waited_ms: int) -> str:
             f"the migration of {name} is still {workflow['step']} after {format_duration(waited_ms)}; "
             f"the work goes on, and `better-compute instances show {name}` tells how it ends"
         )
-    if workflow["state"] == "succeeded":
+    if workflow["state"] == "succeeded":  # a failure only with `--cancel`, which came too late
         return f"{name} had arrived before the migration could be cancelled: migrate it back"
     return f"{name} was not migrated: {views.describe_reason(workflow)}"
 
@@ -302,13 +305,13 @@ def repair(
         # Use ids, because another instance may have taken a name while the prompt was open.
         names = [plan["instance"]["instance_id"] for plan in plans]
 
-    def repaired(name: str) -> Any:
+    def repair_one(name: str) -> Any:
         done = send(name, dry_run=False)
         if not json:
             output.note(_repair_text(done))
         return done["instance"] | {"repair": {key: value for key, value in done.items() if key != "instance"}}
 
-    change_each_and_wait(client, names, repaired, wanted=SETTLED, wait_ms=wait, json=json)
+    change_each_and_wait(client, names, repair_one, wanted=SETTLED, wait_ms=wait, json=json)
 
 
 def _repair_text(plan: Mapping[str, Any]) -> str:
@@ -362,7 +365,7 @@ def drain(
             "new_ports": new_ports or None,
         }
     )
-    path = "/v1/capacity/drain" + _query(skip_store_check)
+    path = "/v1/capacity/drain" + _store_check_query(skip_store_check)
     prompts = not dry_run and should_prompt(yes=yes)
     if prompts:
         forecast = selector_hints.post(client, path, request | {"dry_run": True})
@@ -382,9 +385,8 @@ def drain(
     if json:
         output.print_json(status)
     if dry_run:
-        raise typer.Exit(
-            output.EXIT_FAILED if any(instance["node_id"] is None for instance in status["instances"]) else 0
-        )
+        can_all_migrate = all(instance["node_id"] is not None for instance in status["instances"])
+        raise typer.Exit(0 if can_all_migrate else output.EXIT_FAILED)
     if wait is not None and (status["instances"] or status["moving"]):
         output.fail(_why_not_empty(status, waited_ms=wait))
     if not json:

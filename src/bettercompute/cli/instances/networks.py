@@ -200,12 +200,11 @@ def set_network(
       better-compute networks set public --old-gateway 203.0.113.1/24 --reserve 203.0.113.10-203.0.113.99
       better-compute networks set backend --private --range 10.0.0.0/24
     """
-    # These options apply only to a pool, and not to a private network.
-    changes_pool = reverse_dns or old_gateways or reserve or unreserve
+    has_pool_only_option = reverse_dns or old_gateways or reserve or unreserve
     if private or owner is not None:
         settings = private_networks.network_settings_fields(nameservers, allocation_pools, within, gateway)
         settings |= _subnet_changes(added=ranges, removed=removed, subnet=subnet)
-        if changes_pool or not settings:
+        if has_pool_only_option or not settings:
             raise typer.BadParameter("a private network has only ranges, name servers and allocation pools: set those")
         private_networks.change(ApiClient.from_environment(api), name, settings, owner=owner, json=json)
         return
@@ -215,7 +214,7 @@ def set_network(
         raise typer.BadParameter("hosts are the gateways of a pool: use --old-gateway, or add --private")
     if allocation_pools or subnet:
         raise typer.BadParameter(_NEEDS_PRIVATE_NETWORK)
-    if not (changes_pool or ranges or removed or nameservers):
+    if not (has_pool_only_option or ranges or removed or nameservers):
         raise typer.BadParameter(
             "nothing to change: give --add-range, --remove-range, --nameserver, --reverse-dns, --old-gateway, "
             "--reserve or --unreserve"
@@ -297,9 +296,8 @@ def _show(network: Mapping[str, Any]) -> None:
             output.console.print(f"{label}: {', '.join(network[key])}")
     for warning in network.get("warnings", ()):
         output.note(warning)
-    versions, nameserver_versions = (
-        {6 if ":" in text else 4 for text in network[key]} for key in ("ranges", "nameservers")
-    )
+    versions = {6 if ":" in text else 4 for text in network["ranges"]}
+    nameserver_versions = {6 if ":" in text else 4 for text in network["nameservers"]}
     fix = f"better-compute networks set {network['name']} --nameserver ADDRESS"
     if nameserver_versions and nameserver_versions.isdisjoint(versions):
         output.note(f"its guests have only IPv{min(versions)}, and reach none of its name servers: {fix}")

@@ -71,5 +71,5 @@ def warn_if_ssh_closed(instances: Sequence[Mapping[str, Any]]) -> None:
 
 
 def _names(named: Sequence[Mapping[str, Any]]) -> str:
-    more = f" and {len(named) - _NAMES_MAX:,} more" if named[_NAMES_MAX:] else ""
+    more = f" and {len(named) - _NAMES_MAX:,} more" if len(named) > _NAMES_MAX else ""
     return ", ".join(item["name"] for item in named[:_NAMES_MAX]) + more

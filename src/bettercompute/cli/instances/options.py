@@ -46,6 +46,7 @@ def volume_size(text: str) -> tuple[str, int]:
 
 
 def byte_rate(text: str) -> int:
+    """Return the bytes a second of a text such as 200MiB/s, or 0 for `none`."""
     return 0 if text.strip().lower() in _NO_LIMIT else size(text.strip().removesuffix("/s"))
 
 
@@ -72,6 +73,7 @@ def cpu_percent(text: str) -> int:
 
 
 def connections(text: str) -> int:
+    """Parse a limit of tracked connections. `none` gives 0, which selects the host's default."""
     if text.strip().lower() in _NO_LIMIT:
         return 0
     if not re.fullmatch(r"[0-9]{1,12}", text.strip()):
@@ -107,12 +109,12 @@ def split_comma_values(texts: Iterable[str] | None) -> list[str] | None:
 
 
 def parse_backup_plan(text: str | None) -> str | None:
-    """Return the value of --backup-plan as the API takes it."""
+    """Turn the word `none` into the empty string, with which the API clears a field such as the backup plan."""
     return "" if text is not None and text.strip().lower() == "none" else text
 
 
 def parse_licences(texts: Iterable[str] | None) -> list[str] | None:
-    """Return the values of --licence as the API takes them."""
+    """Return the values of --licence, or an empty list for `none`. None: the option was not given."""
     names = split_comma_values(texts)
     return [] if names and [name.lower() for name in names] == ["none"] else names
 

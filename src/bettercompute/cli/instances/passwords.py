@@ -52,7 +52,9 @@ def request_and_print_password(
     # Only a rescue names an image, which may come with licence fees.
     if "image" in request:
         system_notes.print_instance_notes(client, [answer])
-    is_chosen_by_user, user = "password" in request, answer.get("user") or "root"
+    is_chosen_by_user = "password" in request
+    user = answer.get("user") or "root"
+    # The API returns a random password only once, so the client's retry of this request gets None.
     if answer["password"] is None and not is_chosen_by_user:
         output.fail("the answer with the password was lost on its way, and it is not stored: run the command again")
     password_line = (
@@ -64,9 +66,11 @@ def request_and_print_password(
     if not answer.get("password_by_agent"):
         if password_line:  # before the wait, which may fail or be interrupted
             output.console.print(password_line)
+        # The request has been sent, so this only waits and prints.
         change_each_and_wait(client, [instance], lambda _: answer, wanted=["running"], wait_ms=wait_ms, json=json)
         return
-    path, until_s = path_of("operations", answer["operation_id"]), deadline(wait_ms or _GUEST_AGENT_WAIT_MS)
+    path = path_of("operations", answer["operation_id"])
+    until_s = deadline(wait_ms or _GUEST_AGENT_WAIT_MS)
     sleep = sleep_until_operation_ends(client, answer["operation_id"])
     operation = poll_until(
         lambda: client.get(path), lambda latest: latest["state"] != "running", until_s=until_s, sleep=sleep

@@ -32,15 +32,15 @@ app = typer.Typer(no_args_is_help=True, help="Storage pools: shared disks on Cep
 
 _CHECK_MS: Final = 5 * 60_000
 _MIGRATION_MS: Final = 60 * 60_000
-_AGENT: Final = "A node with the role storage; may be repeated."
-_FAILOVER: Final = "Fence a dead host, and restart its VMs on others."
+_AGENT_HELP: Final = "A node with the role storage; may be repeated."
+_FAILOVER_HELP: Final = "Fence a dead host, and restart its VMs on others."
 _FAILOVER_WAIT: Final = typer.Option(
     parser=parse_duration_ms,
     metavar="DURATION",
     help="Fence an offline host once it has had no disk open for this long. A new pool has 20s, the minimum.",
 )
-_WRITEBACK: Final = "Cache writes on hosts, from each VM's next start. A failover then keeps only flushed writes."
-_SHARED_LIMITS: Final = "Apply --disk-iops and --disk-rate to all disks of a VM together, from its next start."
+_WRITEBACK_HELP: Final = "Cache writes on hosts, from each VM's next start. A failover then keeps only flushed writes."
+_SHARED_LIMITS_HELP: Final = "Apply --disk-iops and --disk-rate to all disks of a VM together, from its next start."
 _SIZE: Final = typer.Option("--size", parser=options.size, metavar="SIZE", help="How much may be sold, e.g. 40TiB.")
 _Name = Annotated[str, typer.Argument(help="As `pools list` shows it.")]
 
@@ -48,13 +48,13 @@ _Name = Annotated[str, typer.Argument(help="As `pools list` shows it.")]
 @app.command()
 def add(
     name: Annotated[str, typer.Argument(help="The name for --pool, such as fast.")],
-    agent: Annotated[list[str], typer.Option(metavar="NODE", help=_AGENT)],
+    agent: Annotated[list[str], typer.Option(metavar="NODE", help=_AGENT_HELP)],
     ceph_pool: Annotated[str, typer.Option(metavar="NAME", help="An existing RBD pool of the agents' cluster.")],
     size: Annotated[int, _SIZE],
-    failover: Annotated[bool, typer.Option("--failover", help=_FAILOVER)] = False,
+    failover: Annotated[bool, typer.Option("--failover", help=_FAILOVER_HELP)] = False,
     failover_wait: Annotated[int | None, _FAILOVER_WAIT] = None,
-    writeback: Annotated[bool | None, typer.Option("--writeback", help=_WRITEBACK)] = None,
-    shared_limits: Annotated[bool | None, typer.Option("--shared-limits", help=_SHARED_LIMITS)] = None,
+    writeback: Annotated[bool | None, typer.Option("--writeback", help=_WRITEBACK_HELP)] = None,
+    shared_limits: Annotated[bool | None, typer.Option("--shared-limits", help=_SHARED_LIMITS_HELP)] = None,
     _wait: NoWait = None,
     api: Api = None,
     json: Json = False,
@@ -77,7 +77,8 @@ def add(
         {"writeback": writeback, "shared_limits": shared_limits, "failover_wait_ms": failover_wait}
     )
     name = client.post("/v1/pools", request)["name"]
-    check_result, added = _awaited_check(client, name), client.get(path_of("pools", name))
+    check_result = _wait_for_check(client, name)  # adding a pool starts its first check
+    added = client.get(path_of("pools", name))
     _show(added if json else added | {"findings": []}, json=json)  # the findings are printed below
     for finding in check_result["findings"]:
         if finding["outcome"] in {"failed", "warning"}:
@@ -95,12 +96,12 @@ def add(
 @app.command("set")
 def set_pool(
     name: _Name,
-    agent: Annotated[list[str] | None, typer.Option(metavar="NODE", help=f"{_AGENT} They replace all.")] = None,
+    agent: Annotated[list[str] | None, typer.Option(metavar="NODE", help=f"{_AGENT_HELP} They replace all.")] = None,
     size: Annotated[int | None, _SIZE] = None,
-    failover: Annotated[bool | None, typer.Option(help=_FAILOVER)] = None,
+    failover: Annotated[bool | None, typer.Option(help=_FAILOVER_HELP)] = None,
     failover_wait: Annotated[int | None, _FAILOVER_WAIT] = None,
-    writeback: Annotated[bool | None, typer.Option(help=_WRITEBACK)] = None,
-    shared_limits: Annotated[bool | None, typer.Option(help=_SHARED_LIMITS)] = None,
+    writeback: Annotated[bool | None, typer.Option(help=_WRITEBACK_HELP)] = None,
+    shared_limits: Annotated[bool | None, typer.Option(help=_SHARED_LIMITS_HELP)] = None,
     _wait: NoWait = None,
     api: Api = None,
     json: Json = False,
@@ -112,11 +113,10 @@ def set_pool(
       better-compute pools set fast --size 60TiB
     """
     switches = {"failover": failover, "writeback": writeback, "shared_limits": shared_limits}
-    if not (
-        request := drop_unset_fields(
-            {"agents": split_comma_values(agent), "size_bytes": size, "failover_wait_ms": failover_wait, **switches}
-        )
-    ):
+    request = drop_unset_fields(
+        {"agents": split_comma_values(agent), "size_bytes": size, "failover_wait_ms": failover_wait, **switches}
+    )
+    if not request:
         raise typer.BadParameter("nothing to change: give an option, such as --size 60TiB; --help lists them")
     _show(ApiClient.from_environment(api).patch(path_of("pools", name), request), json=json)
 
@@ -144,6 +144,7 @@ def show(name: _Name, api: Api = None, json: Json = False) -> None:
 def scan(name: _Name, api: Api = None, json: Json = False) -> None:
     """After a restore of the database, adopt what the storage agents have recorded. Repeat it if it fails."""
     client, path = ApiClient.from_environment(api), path_of("pools", name, "scan")
+    # Each request continues the scan. A `message` says why it cannot go on.
     found = poll_until(
         lambda: client.post(path, {}),
         lambda latest: latest["scanned"] or latest["message"],
@@ -160,7 +161,7 @@ def check(name: _Name, api: Api = None, json: Json = False, wide: Wide = False) 
     """Try a pool from each agent and each host, with real keys. Exits with 1 if something fails."""
     client = ApiClient.from_environment(api)
     client.post(path_of("pools", name, "check"), {})
-    found = _awaited_check(client, name)
+    found = _wait_for_check(client, name)
     if json:
         output.print_json(found)
     else:
@@ -189,7 +190,7 @@ def rotate_keys(name: _Name, yes: Yes = False, api: Api = None, json: Json = Fal
         confirm(f"This migrates {output.pluralize(len(ids), 'VM')} of the pool {name} to other hosts.")
     # Check first: the check creates new keys, and so finds the hosts whose Ceph client is too old to read them.
     client.post(path_of("pools", name, "check"), {})
-    for finding in _awaited_check(client, name)["findings"]:
+    for finding in _wait_for_check(client, name)["findings"]:
         if finding["outcome"] == "failed":
             output.note(_finding_line(finding))
 
@@ -290,7 +291,7 @@ def _fence_row(fence: Mapping[str, Any]) -> list[str]:
     ]
 
 
-def _awaited_check(client: ApiClient, name: str) -> Any:
+def _wait_for_check(client: ApiClient, name: str) -> Any:
     """Wait for the pool's running check, and return its result, which is incomplete after a timeout."""
     path = path_of("pools", name, "check")
     found = poll_until(lambda: client.get(path), lambda latest: latest["done"], until_s=deadline(_CHECK_MS))
@@ -318,8 +319,9 @@ def _facts(found: Mapping[str, Any]) -> dict[str, Any]:
     def remark(node: Mapping[str, Any]) -> str:
         return " (fenced)" if node.get("fenced") else "" if node["connected"] else " (offline)"
 
-    # `cluster_id` is null until an agent has reached Ceph. `fullness` is "unknown", "ok", "nearfull" or "full".
-    is_reached, fullness, wait_ms = found["cluster_id"], found["fullness"], found.get("failover_wait_ms")
+    is_reached = bool(found["cluster_id"])  # it is null until an agent has reached Ceph
+    fullness = found["fullness"]  # "unknown", "ok", "nearfull" or "full"
+    wait_ms = found.get("failover_wait_ms")
     # `problems` says why work is held up. `free_bytes` can still be sold, and `available_bytes` is free in Ceph.
     stored = f"{format_size(found['used_bytes'])} used, {format_size(found['available_bytes'])} free"
     if not is_reached:

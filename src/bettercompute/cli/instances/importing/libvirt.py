@@ -33,7 +33,7 @@ class Libvirt:
         return "a libvirt domain"
 
     def reusable_name(self) -> str:
-        """Return its name, which panels often derive from a reused number."""
+        """Return its name. A later VM may get the same one, because hosting panels name domains by reused numbers."""
         return f"libvirt:{self.name}"
 
     def describe(self, choice: DiskChoice) -> SourceVm:
@@ -53,7 +53,7 @@ class Libvirt:
             vm = replace(vm, warnings=[*vm.warnings, warning])
         variables = vm.uefi_variables
         # libvirt creates the NVRAM file at the first start, so a domain fresh from virt-v2v has none.
-        # A drive with a `fault` must not be opened, and is reported later.
+        # A drive with a `fault`, such as an unsafe path, is not looked at: it stays, so that its fault is reported.
         if variables and not variables.fault and not Path(variables.volume).exists():
             vm = replace(vm, uefi_variables=None)
         return vm
@@ -75,7 +75,8 @@ class Libvirt:
 
     def obstacles(self, choice: DiskChoice, *, locked_by_us: bool) -> list[str]:  # noqa: ARG002 - libvirt has no locks
         """Return the reasons why the domain cannot be shut down and kept off."""
-        info, domain, reasons = self._dominfo(), self._xml(), []
+        info, domain = self._dominfo(), self._xml()
+        reasons = []
         is_saved = info.get("Managed save") == "yes"
         if is_saved or info.get("State") not in ("running", "in shutdown", "shut off"):
             reasons.append(f"it is {'saved' if is_saved else info.get('State')}, so it cannot shut down: resume it")

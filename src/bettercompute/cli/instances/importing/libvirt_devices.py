@@ -18,7 +18,7 @@ from bettercompute.vms.guest import kept_devices
 
 __all__: list[str] = []
 
-_ROOTS: Final = ("pci-root", "pcie-root")
+_ROOT_BUS_MODELS: Final = ("pci-root", "pcie-root")
 _BRIDGES_IN_A_PATH_MAX: Final = 8
 # Distributions define their own machine types. This maps a pattern of their names to the underlying QEMU version.
 _VENDOR_VERSIONS: Final = {
@@ -58,10 +58,12 @@ def read_kept_devices(
 ) -> messages.KeptDevices:
     """Return the devices that an instance keeps of a domain, or refuse them."""
     machine = attribute(domain, "os/type", "machine", "pc")
-    devices = messages.KeptDevices(chipset="q35" if "q35" in machine else "pc" if machine[:2] == "pc" else machine)
+    # Any other machine type is passed on as it is, and `kept_devices.check` refuses it.
+    chipset = "q35" if "q35" in machine else "pc" if machine.startswith("pc") else machine
+    devices = messages.KeptDevices(chipset=chipset)
     devices.machine_version = _machine_version(machine)
     for bridge in domain.findall("devices/controller[@type='pci']"):
-        if bridge.get("model") not in _ROOTS:
+        if bridge.get("model") not in _ROOT_BUS_MODELS:
             devices.bridges.add(address=_pci_path(domain, bridge), model=bridge.get("model", ""))
     devices.nic.CopyFrom(read_nic(domain, nic))
     devices.further_nics.extend(further_nics)
@@ -81,6 +83,7 @@ def read_nic(domain: Element, interface: Element) -> messages.KeptNic:
 
 
 def _machine_version(machine: str) -> str:
+    """Return the QEMU version of a machine type, such as `8.2` for `pc-q35-8.2`. Empty: it is not known."""
     if found := re.search(r"-([1-9][0-9]?\.[0-9]{1,2})$", machine):
         return found[1]
     return next((version for names, version in _VENDOR_VERSIONS.items() if re.search(names, machine)), "")
@@ -144,7 +147,7 @@ def _pci_path(domain: Element, device: Element) -> str:
     while attribute(device, "address", "type") == "pci" and len(steps) <= _BRIDGES_IN_A_PATH_MAX:
         bus, slot, function = (_capped_number(device, "address", name) for name in ("bus", "slot", "function"))
         steps.insert(0, f"{slot:02x}.{function}")
-        if not bus:
+        if bus == 0:  # the root bus
             return "/".join(steps)
         device = _controller(domain, "pci", bus)
     raise refuse_source(f"its {device.tag} has no PCI address", "import only VMs with the chipset pc or q35")

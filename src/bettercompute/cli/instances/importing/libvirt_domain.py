@@ -30,7 +30,7 @@ from bettercompute.text.quoting import shown
 __all__: list[str] = []
 
 NVRAM: Final = "nvram"
-_QEMU: Final = "{http://libvirt.org/schemas/domain/qemu/1.0}"
+_QEMU_NAMESPACE: Final = "{http://libvirt.org/schemas/domain/qemu/1.0}"
 _HOST_DEVICES: Final = ("hostdev", "filesystem", "shmem", "interface[@type='hostdev']", "*[@type='dev']")
 _AGENT: Final = "devices/channel/target[@name='org.qemu.guest_agent.0']"
 # libvirt's own filters against spoofing. They are no loss, because our hosts filter every instance alike.
@@ -51,8 +51,8 @@ def describe(domain: Element, choice: DiskChoice) -> SourceVm:
     _refuse_unsupported(domain)
     interfaces = {f"net{index}": nic for index, nic in enumerate(_virtual_nics(domain))}
     roles = assign_nic_roles([_nic(key, nic) for key, nic in interfaces.items()], choice.nics)
-    # The NICs that the instance keeps. The first is the public one, and the others (`joined`) join private networks.
-    nics = [interfaces[key] for key in roles.kept]
+    kept_nics = [interfaces[key] for key in roles.kept]
+    public_nic = kept_nics[0]
     private_nics = [
         joined.to_kept_nic(libvirt_devices.read_nic(domain, interfaces[joined.nic.key])) for joined in roles.joined
     ]
@@ -62,13 +62,13 @@ def describe(domain: Element, choice: DiskChoice) -> SourceVm:
     disks = choice.ordered([key for key in drives if key not in cds], boot_order=boot_order)
     is_uefi = _is_uefi(domain)
     devices = libvirt_devices.read_kept_devices(
-        domain, nic=nics[0], disks=[drives[key] for key in disks], further_nics=private_nics
+        domain, nic=public_nic, disks=[drives[key] for key in disks], further_nics=private_nics
     )
     return SourceVm(
         name=domain.findtext("name", ""),
         hardware=Hardware(
             uuid=_uuid(domain),
-            mac_address=attribute(nics[0], "mac", "address").lower(),
+            mac_address=attribute(public_nic, "mac", "address").lower(),
             firmware="uefi" if is_uefi else "bios",
             devices=devices,
             disks=[_drive(key, drives[key]) for key in disks],
@@ -79,18 +79,18 @@ def describe(domain: Element, choice: DiskChoice) -> SourceVm:
         cds=[cd for key in cds if key not in choice.skipped and (cd := _drive(key, drives[key])).volume],
         join=roles.join,
         uefi_variables=_uefi_variables(domain) if is_uefi and NVRAM not in choice.skipped else None,
-        # The filter's IPv4 values count as static addresses. Its IPv6 values count only as allowed ones.
-        addresses=_filter_values(nics[0], "IP"),
-        allowed_addresses=_filter_values(nics[0], "IPV6"),
+        # The IPv4 values of the NIC's anti-spoofing filter count as static addresses, its IPv6 values only as allowed.
+        addresses=_filter_values(public_nic, "IP"),
+        allowed_addresses=_filter_values(public_nic, "IPV6"),
         has_agent=domain.find(_AGENT) is not None,
         cpu_model=domain.findtext("cpu/model") or attribute(domain, "cpu", "mode", "qemu64"),
-        uses_dhcp=nics[0].get("type") in ("user", "network"),
+        uses_dhcp=public_nic.get("type") in ("user", "network"),
         secure_boot=_has_secure_boot(domain) and devices.chipset == "q35",
         is_windows=_is_windows(domain),
         generation_id=domain.findtext("genid", ""),
         is_nested=_is_nested(domain),
         timezone=_timezone(domain),
-        losses=_losses(domain, nics, chipset=devices.chipset, lost_nics=roles.loss),
+        losses=_losses(domain, kept_nics, chipset=devices.chipset, lost_nics=roles.loss),
         warnings=list(_warnings(domain, skipped=[drives[key] for key in drives if key in choice.skipped])),
     )
 
@@ -218,8 +218,9 @@ def _uefi_variables(domain: Element) -> Drive | None:
 
 
 def _has_secure_boot(domain: Element) -> bool:
-    keys = attribute(domain, "os/firmware/feature[@name='enrolled-keys']", "enabled")
-    return keys == "yes" or (not keys and attribute(domain, "os/loader", "secure") == "yes")
+    if enrolled_keys := attribute(domain, "os/firmware/feature[@name='enrolled-keys']", "enabled"):
+        return enrolled_keys == "yes"
+    return attribute(domain, "os/loader", "secure") == "yes"
 
 
 def _is_windows(domain: Element) -> bool:
@@ -241,9 +242,9 @@ def _losses(domain: Element, nics: Sequence[Element], *, chipset: str, lost_nics
     host_devices = ", ".join(
         sorted({device.tag for path in _HOST_DEVICES for device in domain.findall(f"devices/{path}")})
     )
-    has_arguments = any(domain.find(f"{_QEMU}{tag}") is not None for tag in ("commandline", "override"))
+    has_arguments = any(domain.find(f"{_QEMU_NAMESPACE}{tag}") is not None for tag in ("commandline", "override"))
     losses = {
-        Feature.FIREWALL: _firewall(domain, nics),
+        Feature.FIREWALL: _lost_firewall(domain, nics),
         Feature.NICS: lost_nics,
         Feature.VLAN: "a VLAN on its NIC" if nics[0].find("vlan") is not None else "",
         Feature.PASSTHROUGH: host_devices and f"devices of its host ({host_devices})",
@@ -254,7 +255,7 @@ def _losses(domain: Element, nics: Sequence[Element], *, chipset: str, lost_nics
     return {feature: what for feature, what in losses.items() if what}
 
 
-def _firewall(domain: Element, nics: Sequence[Element]) -> str:
+def _lost_firewall(domain: Element, nics: Sequence[Element]) -> str:
     if _nova_metadata(domain):
         return "OpenStack's security groups as its firewall"
     names = {attribute(nic, "filterref", "filter") for nic in nics}
@@ -276,9 +277,11 @@ def _warnings(domain: Element, *, skipped: Sequence[Element]) -> Iterator[str]:
         domain, left_out={*skipped, *losses, *cd_flags, *_nova_metadata(domain)}
     )
     maximum_kib = parse_number(domain.findtext("memory", ""))
-    if 0 < (current_kib := parse_number(domain.findtext("currentMemory", "0"))) < maximum_kib:
+    current_kib = parse_number(domain.findtext("currentMemory", "0"))
+    if 0 < current_kib < maximum_kib:
         sizes = f"{format_size(current_kib << 10)} of {format_size(maximum_kib << 10)}"
         yield f"its balloon leaves it {sizes}, and an instance has none: without --memory or --plan it gets all"
     # QEMU's own machine types are `pc`, `q35`, and names that end in a version. The rest are a distribution's.
-    if not re.fullmatch(r"pc|q35|.*-[1-9][0-9.]+", machine := attribute(domain, "os/type", "machine", "pc")):
+    machine = attribute(domain, "os/type", "machine", "pc")
+    if not re.fullmatch(r"pc|q35|.*-[1-9][0-9.]+", machine):
         yield f"its machine type {shown(machine)} is replaced by one of QEMU's own, so Windows may find new devices"

@@ -83,6 +83,7 @@ def lost_setting_warnings(domain: Element, *, left_out: Collection[Element]) -> 
 
 
 def _lost(domain: Element, left_out: Collection[Element]) -> Iterator[str]:
+    """Walk the XML, and yield each element and attribute that `_HARMLESS` does not cover."""
     stack = [("", domain)]
     while stack:
         path, element = stack.pop()
@@ -95,4 +96,5 @@ def _lost(domain: Element, left_out: Collection[Element]) -> Iterator[str]:
             if not (harmless.fullmatch(name) or harmless.fullmatch(f"{name}={value}")):
                 yield f"{path or 'domain'}@{name}={value}"
         prefix = f"{path}/" if path else ""
+        # ElementTree writes a tag with a namespace as `{namespace}name`. A path has only the name.
         stack += [(prefix + child.tag.rpartition("}")[2], child) for child in element if child not in left_out]

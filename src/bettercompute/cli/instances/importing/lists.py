@@ -1,6 +1,6 @@
 """Read the CSV file of `instances import --list`, which has a row for each VM and a column for each option.
 
-Any option can be a column titled `set-NAME`. The options in `_PLAIN` may also be titled just `NAME`.
+Any option can be a column titled `set-NAME`. Those in `_PLAIN` may also be titled just `NAME`.
 """
 
 from __future__ import annotations
@@ -128,6 +128,7 @@ _PLAIN: Final[Mapping[str, Callable[[str], Any]]] = {
     "drop": lambda cell: parse_dropped_features(_words(cell)),
     "timeout": lambda cell: parse_duration_ms(_identifier(cell)),
 }
+# The parser of a cell, for every option.
 _READERS: Final[Mapping[str, Callable[[str], Any]]] = {
     **_PLAIN,
     **{name: reader for name, (_, reader) in _ORDER.items()},
@@ -135,7 +136,7 @@ _READERS: Final[Mapping[str, Callable[[str], Any]]] = {
     "public_nic": str,
 }
 # Maps each accepted column title, normalized, to the name of its option.
-_FIELDS: Final = {
+_OPTIONS_BY_TITLE: Final = {
     **{normalize_title(name): name for name in _PLAIN},
     **{normalize_title(f"set-{name}"): name for name in _READERS},
     **dict.fromkeys(("addresses", "ip", "ips", "ipaddress", "ipaddresses", "ipv4", "ipv6"), "address"),
@@ -166,7 +167,8 @@ def read(text: str, *, defaults: ImportOptions) -> VmList:
 
 def describe_ignored_columns(titles: Sequence[str]) -> str:
     """Name the columns that are not read, and the titles that would make options of them."""
-    known = [_title_of(name) for title in titles if (name := _FIELDS.get(normalize_title(f"set-{title}")))]
+    option_names = (_OPTIONS_BY_TITLE.get(normalize_title(f"set-{title}")) for title in titles)
+    known = [_title_of(name) for name in option_names if name]
     hint = f"; if you mean the option, write {', '.join(known)}" if known else ""
     return f"columns that are not read: {', '.join(map(shown, titles))}{hint}"
 
@@ -177,7 +179,7 @@ def _title_of(name: str) -> str:
 
 def _fields_of(header: spreadsheets.Header) -> list[str]:
     """Return the name of each column's option, or an empty string for an unknown column."""
-    return [_FIELDS.get(normalize_title(title), "") for title in header.titles]
+    return [_OPTIONS_BY_TITLE.get(normalize_title(title), "") for title in header.titles]
 
 
 def _check_header(fields: Sequence[str], ignored: Sequence[str]) -> None:
@@ -199,10 +201,12 @@ def _misspelt_option(title: str, fields: Sequence[str]) -> str | None:
     normalized = normalize_title(title)
     has_set_prefix = normalized.startswith("set")
     unused_titles = [
-        known for known, option in _FIELDS.items() if option not in fields and known.startswith("set") == has_set_prefix
+        known
+        for known, option in _OPTIONS_BY_TITLE.items()
+        if option not in fields and known.startswith("set") == has_set_prefix
     ]
     similar = difflib.get_close_matches(normalized, unused_titles, n=1, cutoff=0.85)
-    return _FIELDS[similar[0]] if similar else None
+    return _OPTIONS_BY_TITLE[similar[0]] if similar else None
 
 
 def _parse_row(row: spreadsheets.Row, fields: Sequence[str], defaults: ImportOptions) -> ListedVm:
@@ -224,5 +228,8 @@ def _parse_row(row: spreadsheets.Row, fields: Sequence[str], defaults: ImportOpt
     # A row's own cloud-init drive overrides `--no-seed` on the command line.
     if "seed" in values:
         values.setdefault("no_seed", False)
-    create_options = options.drop_unset_fields({key: values.pop(name, None) for name, (key, _) in _ORDER.items()})
+    # Take the options of `instances create` out of `values`. The rest are fields of `ImportOptions`.
+    create_options = options.drop_unset_fields(
+        {api_field: values.pop(name, None) for name, (api_field, _) in _ORDER.items()}
+    )
     return ListedVm(row.line, replace(defaults, **values, order={**defaults.order, **create_options}), faults)

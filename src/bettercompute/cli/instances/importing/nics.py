@@ -75,7 +75,8 @@ class NicRoles:
 
 def assign_nic_roles(nics: Sequence[Nic], choice: NicChoice) -> NicRoles:
     """Return the roles of a source's NICs, or refuse the options."""
-    joined, joins_without_nic = dict[str, PrivateNic](), list[str]()
+    joined: dict[str, PrivateNic] = {}
+    joins_without_nic: list[str] = []  # the instance gets a new NIC for each of these
     for join_option in choice.join:
         if (found := _JOIN.fullmatch(join_option.strip().lower())) is None:
             joins_without_nic.append(join_option)

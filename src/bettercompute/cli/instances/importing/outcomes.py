@@ -19,7 +19,7 @@ from bettercompute.text.quantities import format_size
 
 __all__: list[str] = []
 
-_DRY_RUN: Final = "this was a dry run, and nothing was changed"
+_DRY_RUN_NOTE: Final = "this was a dry run, and nothing was changed"
 _PROGRESS_S: Final = 0.25
 _PROGRESS_IN_A_LOG_S: Final = 60.0
 
@@ -80,15 +80,15 @@ class Progress:
         self._is_terminal = sys.stderr.isatty()
         self._pause_s = _PROGRESS_S if self._is_terminal else _PROGRESS_IN_A_LOG_S
         self._shown_at_s = time.monotonic()
-        self._waiting = ""
+        self._last_error = ""
 
     def show(self, state: CopyState) -> None:
         """Show the progress, at most once per interval, and report each new connection error."""
         # `waiting` is the error after which the copy is waiting to reconnect.
-        if state.waiting and state.waiting != self._waiting:
+        if state.waiting and state.waiting != self._last_error:
             self.clear()
             output.note(f"{self._title}: {state.waiting}; trying again")
-        self._waiting = state.waiting
+        self._last_error = state.waiting
         if time.monotonic() >= self._shown_at_s + self._pause_s:
             self._shown_at_s = time.monotonic()
             done = f"{format_size(state.done_bytes)} of {format_size(state.size_bytes)}"
@@ -112,7 +112,7 @@ def print_one(outcome: Outcome, *, json: bool, dry_run: bool = False) -> None:
     elif outcome.instance is not None and outcome.result != "failed":
         output.console.print(views.summary(outcome.instance), markup=False)
     if dry_run:
-        output.note(_DRY_RUN)
+        output.note(_DRY_RUN_NOTE)
     elif outcome.result == "copied":
         output.note("next: repeat the command to catch up, or add --finish to switch over")
     elif outcome.downtime_ms is not None:
@@ -126,7 +126,8 @@ def _print_preview(outcome: Outcome, instance: Mapping[str, Any]) -> None:
     state = "would go on being imported" if instance["existed"] else "would be imported"
     output.console.print(views.summary({**instance, "state": state}), markup=False)
     boot_disk, *volumes = (f"{key}, {format_size(size)}" for key, size in outcome.disk_bytes.items())
-    is_grown = instance["disk_bytes"] > next(iter(outcome.disk_bytes.values()))
+    boot_disk_bytes = next(iter(outcome.disk_bytes.values()))
+    is_grown = instance["disk_bytes"] > boot_disk_bytes
     output.print_facts(
         {
             "owner": instance["owner"] or "none",
@@ -169,7 +170,7 @@ def print_all(outcomes: Sequence[Outcome], *, dry_run: bool) -> None:
     ]
     output.print_table(columns, map(_cells, outcomes), empty="", order=("line", "source", "result", "name", "error"))
     if dry_run:
-        output.note(_DRY_RUN)
+        output.note(_DRY_RUN_NOTE)
 
 
 def _quantity(name: str, unit: str, show: Callable[[Any], str]) -> Column:

@@ -42,7 +42,7 @@ def output_of(*argv: str, timeout_s: float = TIMEOUT_S) -> str:
             raise Unavailable(f"`{name}` has not answered within {timeout_s:g} s: check the host") from None
         stdout_file.seek(0)
         stderr_file.seek(0)
-        if not done.returncode:
+        if done.returncode == 0:
             return stdout_file.read().decode(errors="replace")
         lines = stderr_file.read().decode(errors="replace").strip().splitlines()
     detail = printable("; ".join(lines[-_ERROR_LINES_MAX:])) or f"exit code {done.returncode}"

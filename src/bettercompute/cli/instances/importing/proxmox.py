@@ -50,7 +50,7 @@ class Proxmox:
 
     def reported_addresses(self, mac_address: str) -> list[str]:
         """Return the IP addresses of a NIC according to the guest agent."""
-        response = _get(f"/nodes/localhost/qemu/{self.vmid}/agent/network-get-interfaces")
+        response = _pvesh_get(f"/nodes/localhost/qemu/{self.vmid}/agent/network-get-interfaces")
         try:
             matching_nics = [
                 nic for nic in response["result"] if nic.get("hardware-address", "").lower() == mac_address
@@ -61,7 +61,8 @@ class Proxmox:
 
     def obstacles(self, choice: DiskChoice, *, locked_by_us: bool) -> list[str]:
         """Return the reasons why the VM cannot be shut down and kept off."""
-        config, status, reasons = self._config(), self._status(), []
+        config, status = self._config(), self._status()
+        reasons = []
         lock = config.get("lock")
         is_kept_off_by_import = lock == _LOCK and locked_by_us and status == "stopped"
         if "vmstate" in config or status not in ("running", "stopped"):
@@ -74,7 +75,7 @@ class Proxmox:
         safe_ha_states = ("ignored", "stopped", "disabled") if status == "stopped" else ("ignored",)
         if self._requested_ha_state() not in safe_ha_states:
             reasons.append(f"high availability would restart it: run `ha-manager remove vm:{self.vmid}`")
-        # Proxmox applies pending changes as soon as the VM is off.
+        # Proxmox applies pending changes as soon as the VM is off. Plain `qm config` shows them as if already made.
         pending = proxmox_config.parse(output_of("qm", "config", self.vmid))
         current, upcoming = (proxmox_config.describe(version, choice) for version in (config, pending))
         if current.hardware != upcoming.hardware:
@@ -123,15 +124,15 @@ class Proxmox:
 
     def _firewall(self) -> Firewall | None:
         path = f"/nodes/localhost/qemu/{self.vmid}/firewall"
-        options = {name: str(value).lower() for name, value in _get(f"{path}/options").items()}
+        options = {name: str(value).lower() for name, value in _pvesh_get(f"{path}/options").items()}
         if not is_on(options.get("enable")):
             return None
-        names = [ip_set["name"] for ip_set in _get(f"{path}/ipset") if ip_set["name"].startswith("ipfilter-")]
+        names = [ip_set["name"] for ip_set in _pvesh_get(f"{path}/ipset") if ip_set["name"].startswith("ipfilter-")]
         return Firewall(
             options=options,
-            has_rules=any(is_on(str(rule.get("enable"))) for rule in _get(f"{path}/rules")),
+            has_rules=any(is_on(str(rule.get("enable"))) for rule in _pvesh_get(f"{path}/rules")),
             ip_sets={
-                name: [entry["cidr"] for entry in _get(f"{path}/ipset/{name}") if not entry.get("nomatch")]
+                name: [entry["cidr"] for entry in _pvesh_get(f"{path}/ipset/{name}") if not entry.get("nomatch")]
                 for name in names
             },
         )
@@ -140,7 +141,7 @@ class Proxmox:
         """Return the error for a VMID that is no VM on this node, saying what or where it is instead."""
         guests: list[Any] = []
         with contextlib.suppress(Refused):
-            guests = _get("/cluster/resources", "--type", "vm")
+            guests = _pvesh_get("/cluster/resources", "--type", "vm")
         guest = next((resource for resource in guests if str(resource.get("vmid")) == self.vmid), None)
         if guest is None:
             return refuse_source(f"this node has no VM {self.vmid}", "`qm list` shows its VMs")
@@ -163,7 +164,7 @@ class Proxmox:
         return state[1] if state else "started"
 
 
-def _get(path: str, *options: str) -> Any:
+def _pvesh_get(path: str, *options: str) -> Any:
     text = output_of("pvesh", "get", path, *options, "--output-format", "json")
     try:
         # The JSON is the last line. Other output may precede it.

@@ -80,21 +80,21 @@ def is_on(value: str | None) -> bool:
 def describe(config: Config, choice: DiskChoice, *, firewall: Firewall | None = None) -> SourceVm:
     """Return the VM of a configuration, or refuse it."""
     _refuse_unsupported(config)
-    nic_keys = _keys(config, "net")
+    nic_keys = _device_keys(config, "net")
     if firewall and not is_on(firewall.options.get("enable")):
         firewall = None
     ip_filters = {key: firewall.ip_sets.get(f"ipfilter-{key}", ()) if firewall else () for key in nic_keys}
     roles = assign_nic_roles([_nic(config, key, ip_filters[key]) for key in nic_keys], choice.nics)
     public_nic_key = roles.public.key
     model, mac_address = _model_and_mac(public_nic_key, properties(config[public_nic_key], default_key="model"))
-    drives = {key: properties(config[key], default_key="file") for key in _keys(config, *_BUSES)}
+    drives = {key: properties(config[key], default_key="file") for key in _device_keys(config, *_BUSES)}
     cds = [key for key, parts in drives.items() if parts.get("media") == "cdrom" or _drive(key, parts).is_cloud_init]
     disks = choice.ordered([key for key in drives if key not in cds], boot_order=_boot_order(config))
     is_uefi = config.get("bios") == "ovmf"
     efi_disk = properties(config.get("efidisk0", ""), default_key="file") if is_uefi else {}
     # Ignore the EFI disk's `size`. vzdump backs up only the part that the firmware uses, which would look truncated.
     uefi_variables = _drive("efidisk0", efi_disk | {"size": ""})
-    ip_config = properties(config.get(public_nic_key.replace("net", "ipconfig"), ""))
+    ip_config = _ip_config(config, public_nic_key)
     devices = _devices(config, roles, nic_model=model, disks={key: drives[key] for key in disks})
     has_secure_boot = is_on(efi_disk.get("pre-enrolled-keys"))
     losses = _losses(config, roles, firewall=firewall, loses_secure_boot=has_secure_boot and devices.chipset != "q35")
@@ -115,6 +115,7 @@ def describe(config: Config, choice: DiskChoice, *, firewall: Firewall | None = 
         # An explicit `onboot: 0` is how a billing system suspends a VM.
         is_held_off="onboot" in config and not is_on(config["onboot"]),
         memory_bytes=_number("memory", memory) << 20,
+        # `none` is an empty drive, and `cdrom` the host's own drive.
         cds=[
             drive
             for key in cds
@@ -122,13 +123,13 @@ def describe(config: Config, choice: DiskChoice, *, firewall: Firewall | None = 
         ],
         join=roles.join,
         uefi_variables=uefi_variables if efi_disk and "efidisk0" not in choice.skipped else None,
-        addresses=_static(ip_config, "ip", "ip6"),
+        addresses=_static_addresses(ip_config, "ip", "ip6"),
         allowed_addresses=ip_filters[public_nic_key],
         dynamic_versions=_dynamic_versions(ip_config),
         has_agent=is_on(agent.get("enabled")),
         allows_freeze=_allows_freeze(agent),
         cpu_model=properties(config.get("cpu", ""), default_key="cputype").get("cputype", "kvm64"),
-        ipv6_gateway="".join(_static(ip_config, "gw6")),
+        ipv6_gateway="".join(_static_addresses(ip_config, "gw6")),
         secure_boot=has_secure_boot and devices.chipset == "q35",
         is_windows=_is_windows(config),
         generation_id=_generation_id(config),
@@ -146,7 +147,7 @@ def _refuse_unsupported(config: Config) -> None:
         )
     if config.get("arch", "x86_64") != "x86_64":
         raise refuse_source(f"its architecture is {shown(config['arch'])}", "import only x86-64 VMs")
-    if not _keys(config, "net"):
+    if not _device_keys(config, "net"):
         raise refuse_source("it has no NIC", "give it one")
 
 
@@ -170,7 +171,7 @@ def _devices(
 
 def _passed_through(config: Config) -> list[str]:
     """Return the keys of the host's devices that the VM uses."""
-    keys = _keys(config, "hostpci", "usb", "virtiofs", "parallel", "serial")
+    keys = _device_keys(config, "hostpci", "usb", "virtiofs", "parallel", "serial")
     # `spice` and `socket` lead to Proxmox's console, and not to a device of the host.
     return [key for key in keys if not re.match(r"(host=)?spice\b|socket$", config[key])]
 
@@ -213,7 +214,7 @@ def _timezone(config: Config) -> str | None:
     return None if is_on(config.get("localtime", "1" if _is_windows(config) else "0")) else ""
 
 
-def _keys(config: Config, *kinds: str) -> list[str]:
+def _device_keys(config: Config, *kinds: str) -> list[str]:
     """Return the keys of numbered devices, by kind and then by number."""
     return [key for kind in kinds for number in range(256) if (key := f"{kind}{number}") in config]
 
@@ -224,9 +225,15 @@ def _number(key: str, text: str) -> int:
     return int(text)
 
 
-def _nic(config: Config, key: str, allowed: Sequence[str]) -> Nic:
-    ip_config, mac = properties(config.get(key.replace("net", "ipconfig"), "")), _MAC.search(config[key].lower())
-    addresses = [ip_config.get("ip", ""), ip_config.get("ip6", ""), *single_addresses(allowed)]
+def _ip_config(config: Config, nic_key: str) -> dict[str, str]:
+    """Return a NIC's settings for cloud-init. Those of `net1` are in `ipconfig1`."""
+    return properties(config.get(nic_key.replace("net", "ipconfig"), ""))
+
+
+def _nic(config: Config, key: str, ip_filter: Sequence[str]) -> Nic:
+    ip_config = _ip_config(config, key)
+    mac = _MAC.search(config[key].lower())
+    addresses = [ip_config.get("ip", ""), ip_config.get("ip6", ""), *single_addresses(ip_filter)]
     return Nic(key=key, mac_address=mac[0] if mac else "", addresses=addresses)
 
 
@@ -293,8 +300,9 @@ def _is_nested(config: Config) -> bool:
 def _uuid(config: Config, mac_address: str) -> str:
     """Return the VM's UUID. If it has none, derive one that is the same in each run of the import."""
     stated = properties(config.get("smbios1", "")).get("uuid", "")
+    has_uuid = stated.strip("0-")  # all zeros count as none
     try:
-        return str(uuid.UUID(stated) if stated.strip("0-") else uuid.uuid5(_NAMESPACE, mac_address))
+        return str(uuid.UUID(stated) if has_uuid else uuid.uuid5(_NAMESPACE, mac_address))
     except ValueError:
         raise refuse_source(f"its UUID {shown(stated)} is not valid", "correct smbios1") from None
 
@@ -318,7 +326,7 @@ def _least_bytes(size: str) -> int:
     if (found := _SIZE.fullmatch(size)) is None:
         return 0
     whole, fraction, unit = found.groups(default="")
-    unit_bytes = 1 << 10 * _UNITS.index(unit)
+    unit_bytes = 1 << (10 * _UNITS.index(unit))
     if not fraction:
         return int(whole) * unit_bytes
     # Subtract one from the last digit: `2.5G` counts as 24 tenths of a GiB.
@@ -326,7 +334,7 @@ def _least_bytes(size: str) -> int:
     return digits * unit_bytes // int(10 ** len(fraction))
 
 
-def _static(ip_config: Mapping[str, str], *names: str) -> list[str]:
+def _static_addresses(ip_config: Mapping[str, str], *names: str) -> list[str]:
     """Return the static IP addresses in these settings of an `ipconfig`, without prefix lengths."""
     addresses = []
     for name in names:

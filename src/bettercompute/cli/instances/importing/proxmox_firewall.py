@@ -29,6 +29,7 @@ class Firewall:
 
     def loss(self) -> str:
         """Describe what the firewall, if enabled, does beyond anti-spoofing. Empty: nothing."""
+        # Proxmox's default policies drop inbound and accept outbound traffic.
         policies = {self.options.get("policy_in", "drop"), self.options.get("policy_out", "accept")}
         unknown = sorted(name for name in self.options if not _HARMLESS.fullmatch(name))
         found = {
@@ -44,7 +45,8 @@ def parse(text: str) -> Firewall:
     options: dict[str, str] = {}
     ip_sets: dict[str, list[str]] = {}
     section, has_rules = "", False
-    for line in (" ".join(line.partition("#")[0].split()) for line in text.lower().splitlines()):
+    for raw_line in text.lower().splitlines():
+        line = " ".join(raw_line.partition("#")[0].split())  # without its comment, and with single spaces
         # `|` turns a rule off, and `!` excludes an address from a set.
         if not line or line[0] in "|!":
             continue

@@ -33,7 +33,8 @@ def open_volume(drive: Drive, *, vmid: str) -> Iterator[SourceDisk]:
     name = _path_of(drive.volume)
     other_files = _backing_files(drive, Path(name), vmid=vmid) if drive.format != "raw" else {}
     disk = SourceDisk(name=name, format=drive.format, other_files=other_files)
-    if not name.startswith("/") or Path(name).exists():
+    needs_activation = name.startswith("/") and not Path(name).exists()
+    if not needs_activation:
         yield disk
         return
     _call_storage("activate", drive.volume)

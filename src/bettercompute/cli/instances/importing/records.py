@@ -40,6 +40,7 @@ class ImportRecord:
     was_switched: bool = False
     """The source was switched over to `instance_id`. If that instance is gone, the import was rolled back."""
     shutdown_at_ms: int | None = None
+    """When the import asked the source to shut down. None: it has not, or that shutdown has failed."""
     backing_files: dict[str, str] = field(default_factory=dict)
     """The format of each backing file, by path. libvirt lists them only while the domain runs."""
     is_switching: bool = False
@@ -61,7 +62,7 @@ class ImportRecord:
     unused_addresses: list[str] = field(default_factory=list)
     """The IP addresses at which the source did not answer before its shutdown, although it answered at others."""
     reusable_name: str = ""
-    """The `Source.reusable_name` of the VM. Empty up to release 0.5.0."""
+    """The VM's VMID or name, which a later VM may get: see `Source.reusable_name`. Empty up to release 0.5.0."""
     switch_began_at_ms: int | None = None
     shutdown_timed_out: bool = False
     """The guest was asked to shut down and still ran at the timeout. It may have obeyed since."""
@@ -80,8 +81,8 @@ class ImportRecord:
         """Make it the record of a source, which inherits nothing that was done to another VM."""
         if self.is_of_another(source):
             empty = ImportRecord(path=self.path)
-            for one in fields(self):
-                setattr(self, one.name, getattr(empty, one.name))
+            for record_field in fields(self):
+                setattr(self, record_field.name, getattr(empty, record_field.name))
         self.source, self.reusable_name = source.identity(), source.reusable_name()
 
     def save(self) -> None:

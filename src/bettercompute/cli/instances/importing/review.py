@@ -75,7 +75,8 @@ class Review:
         uefi_variables, timezone = self._checked_uefi_variables(), self._timezone()
         # Secure Boot is in effect only if the UEFI variables contain keys. If none are copied, trust the configuration.
         secure_boot = vm.secure_boot and (not uefi_variables or uefi_entries.has_keys(uefi_variables))
-        if not sizes[0]:  # the boot disk
+        is_boot_disk_readable = sizes[0] > 0
+        if not is_boot_disk_readable:
             return None
         return self._request(sizes, devices, seed, secure_boot=secure_boot, timezone=timezone)
 
@@ -108,8 +109,10 @@ class Review:
         """
         if record.shutdown_at_ms is not None or not self.source.is_off():
             return False
-        # `--keep-stopped` is not for a guest that has only obeyed the import late.
-        if self.choices.keep_stopped is not None and not (self.choices.keep_stopped and record.shutdown_timed_out):
+        # An explicit option decides. But if the import's shutdown has timed out and the guest is off now, it has only
+        # obeyed late. That VM was in service, so `--keep-stopped` does not apply to it.
+        is_option_ignored = self.choices.keep_stopped and record.shutdown_timed_out
+        if self.choices.keep_stopped is not None and not is_option_ignored:
             return self.choices.keep_stopped
         # An interrupted cutover keeps its earlier decision.
         if record.is_switching:
@@ -137,7 +140,7 @@ class Review:
         why = uefi_stores.why_unusable(data)
         if why:
             return b"", why
-        return uefi_stores.convert_to_4mib_layout(uefi_stores.extract_store(data)), why
+        return uefi_stores.convert_to_4mib_layout(uefi_stores.extract_store(data)), ""
 
     @contextlib.contextmanager
     def _recording_refusal(self, drive: Drive | None = None) -> Iterator[None]:
@@ -227,6 +230,7 @@ class Review:
     def _offers_dhcp(self) -> bool:
         if self.choices.dhcp is not None:
             return self.choices.dhcp
+        # Without addresses to keep, the instance gets new ones.
         has_ipv4 = not self.addresses or any(":" not in address for address in self.addresses)
         is_static = any(":" not in address for address in self.vm.addresses)
         # If in doubt, offer DHCP: it does no harm to a guest that turns out to have a static address.
@@ -275,8 +279,11 @@ class Review:
             self.warnings.append(f"{drive.key} has {sizes}: unless it was shrunk on purpose, check its storage")
 
     def _timezone(self) -> str:
-        if (named := self.choices.timezone or self.vm.timezone) is not None:
+        """Return the time zone of the instance's hardware clock. Empty: UTC."""
+        named = self.choices.timezone or self.vm.timezone
+        if named is not None:
             return named
+        # The source's clock follows this host's zone, whose name is in the target of /etc/localtime.
         zone = re.sub(r"^(posix|right)/", "", str(_LOCAL_TIME.resolve()).partition("/zoneinfo/")[2])
         if zone:
             self.warnings.append(f"its clock runs in local time, so it gets {zone} as this host: see --timezone")
@@ -344,7 +351,7 @@ class Review:
         return seed
 
     def _small_image(self, cd: Drive) -> bytes:
-        """Return the bytes of a CD, or none if it is too large for a cloud-init drive."""
+        """Return the bytes of a CD, or empty bytes if it is too large for a cloud-init drive."""
         with self.opened(cd) as disk:
             if asyncio.run(size_of_source(disk)) > seeds.DRIVE_BYTES_MAX:
                 return b""

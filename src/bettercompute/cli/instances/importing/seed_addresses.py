@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 from collections.abc import Iterator, Mapping
@@ -32,19 +33,18 @@ def find_static_addresses(files: Mapping[str, bytes], mac_address: str) -> list[
 def _nics(files: Mapping[str, bytes]) -> Iterator[_Nic]:
     if data := files.get("network-config"):
         document = _document(data) or {}
-        yield from _of_no_cloud(document.get("network", document))
+        yield from _nics_of_no_cloud(document.get("network", document))
     elif data := files.get("openstack/latest/network_data.json"):
-        yield from _of_openstack(json.loads(data))
+        yield from _nics_of_openstack(json.loads(data))
     elif data := files.get("openstack/content/0000"):
-        yield from _of_interfaces(data.decode(errors="replace"))
+        yield from _nics_of_interfaces(data.decode(errors="replace"))
 
 
 def _document(data: bytes) -> Any:
     """Parse JSON, or else YAML. JSON may be indented by tabs, which YAML forbids."""
-    try:
+    with contextlib.suppress(ValueError):
         return json.loads(data)
-    except ValueError:
-        import yaml  # type: ignore[import-untyped]  # slow to import, and it has no types
+    import yaml  # type: ignore[import-untyped]  # slow to import, and it has no types
 
     try:
         # This loader makes only texts, lists and mappings. Others take 52:54:00:12:34:56 for a number in base 60.
@@ -53,7 +53,7 @@ def _document(data: bytes) -> Any:
         raise ValueError from error
 
 
-def _of_no_cloud(network: Any) -> Iterator[_Nic]:
+def _nics_of_no_cloud(network: Any) -> Iterator[_Nic]:
     """Yield the NICs of a NoCloud network configuration: `config` in version 1, and `ethernets` in version 2."""
     if network.get("config") == "disabled":
         return
@@ -68,7 +68,7 @@ def _of_no_cloud(network: Any) -> Iterator[_Nic]:
         yield nic.get("match", {}).get("macaddress", ""), nic.get("addresses", [])[:_ITEMS_MAX]
 
 
-def _of_openstack(document: Any) -> Iterator[_Nic]:
+def _nics_of_openstack(document: Any) -> Iterator[_Nic]:
     for link in document.get("links", []):
         networks = [candidate for candidate in document["networks"] if candidate["link"] == link["id"]]
         yield (
@@ -77,13 +77,13 @@ def _of_openstack(document: Any) -> Iterator[_Nic]:
         )
 
 
-def _of_interfaces(text: str) -> Iterator[_Nic]:
-    """Yield the NICs in the format of Debian's /etc/network/interfaces, which Proxmox writes for Windows guests."""
+def _nics_of_interfaces(text: str) -> Iterator[_Nic]:
+    """Return the NICs in the format of Debian's /etc/network/interfaces, which Proxmox writes for Windows guests."""
     found: dict[str, list[str]] = {}
     name = "lo"
     for word, value in re.findall(r"^[ \t]*(iface|address)[ \t]+(\S+)", text, re.MULTILINE):
         if word == "iface":
-            name = value.partition(":")[0]
+            name = value.partition(":")[0]  # the alias `eth0:1` belongs to `eth0`
             found.setdefault(name, [])
         elif name in found:
             found[name].append(value)

@@ -35,7 +35,8 @@ def from_image(image: bytes) -> dict[str, bytes] | None:
     if descriptor[1:6] != b"CD001" or descriptor[40:72].rstrip(b" \0").lower() not in _LABELS:
         return None
     # Refuse a truncated image, from which pycdlib would silently return truncated files.
-    if len(image) < min(int.from_bytes(descriptor[80:], "little") * 2048, DRIVE_BYTES_MAX):
+    stated_bytes = int.from_bytes(descriptor[80:], "little") * 2048
+    if len(image) < min(stated_bytes, DRIVE_BYTES_MAX):
         raise refuse_source("the cloud-init drive is damaged, because its end is missing", _FIX)
     try:
         files = _files_of(image)
@@ -68,7 +69,7 @@ def from_path(path: Path) -> dict[str, bytes]:
 
 
 def _trimmed_to_fit(files: dict[str, bytes]) -> dict[str, bytes]:
-    """Return the files, without Nova's dated folders if they are too large to store with the instance otherwise.
+    """Return the files. If they are too large to store with the instance, leave out Nova's dated folders.
 
     A guest then reads the folder `latest`. `kept_seeds.pack` is called only to check the files, and raises `Refused`.
     """
@@ -90,7 +91,7 @@ def _check_size(files: dict[str, bytes]) -> None:
         raise refuse_source(f"the cloud-init drive has more than {_READ_BYTES_MAX:,} bytes or {_FILES_MAX} files", _FIX)
 
 
-class _Image(io.BytesIO):
+class _ReadLimitedImage(io.BytesIO):
     """An image that limits the number of reads, because folders that contain each other would be read forever."""
 
     reads = 0
@@ -106,15 +107,15 @@ def _files_of(image: bytes) -> dict[str, bytes]:
     import pycdlib  # slow to import
 
     disk = pycdlib.PyCdlib()
-    disk.open_fp(_Image(image))
-    names = disk.get_rock_ridge_facade() if disk.has_rock_ridge() else disk.get_joliet_facade()
+    disk.open_fp(_ReadLimitedImage(image))
+    file_system = disk.get_rock_ridge_facade() if disk.has_rock_ridge() else disk.get_joliet_facade()
     files = {}
-    for folder, _, found in names.walk("/"):
-        for name in found:
+    for folder, _, file_names in file_system.walk("/"):
+        for name in file_names:
             path = f"{folder.rstrip('/')}/{name}"
-            if names.get_record(path).is_symlink():
+            if file_system.get_record(path).is_symlink():
                 raise refuse_source("the cloud-init drive has a link", _FIX)
-            with names.open_file_from_iso(path) as file:
+            with file_system.open_file_from_iso(path) as file:
                 files[path[1:]] = file.read(kept_seeds.BYTES_MAX)
             _check_size(files)
     return files

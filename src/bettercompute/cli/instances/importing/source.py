@@ -38,6 +38,7 @@ SECURE_BOOT_ON_PC: Final = "Secure Boot on the chipset i440fx, which cannot prot
 LIMITS_LOST: Final = "its limits are not kept ({}): a plan or `instances set` gives it new ones"
 SEV_LOST: Final = "its memory will not be encrypted ({}): a disk whose key depends on that needs its recovery key"
 
+# The limits of `join_printable`.
 _LISTED_MAX: Final = 200
 _NAME_LENGTH_MAX: Final = 120
 
@@ -137,6 +138,7 @@ class DiskChoice:
         """Return the keys of the disks to import, with the boot disk first."""
         if not keys:
             raise refuse_source("it has no disk", "import only VMs that boot from a disk")
+        # By default, the first disk in the boot order boots, or else the first disk.
         boot = self.boot or next(key for key in (*boot_order, *keys) if key in keys)
         if boot not in keys:
             raise refuse_source(f"it has no disk {shown(boot)}", f"give --boot-disk one of {', '.join(keys)}")
@@ -156,7 +158,7 @@ class Source(Protocol):
         """Return what tells it from other VMs with its UUID on this host. Records store it, and messages show it."""
 
     def reusable_name(self) -> str:
-        """Return its name in a list, which the platform may give to a new VM once this one is gone. Empty: none."""
+        """Return its name, such as `proxmox:101`, if a new VM may get that name once this one is gone. Empty: no."""
 
     def describe(self, choice: DiskChoice) -> SourceVm:
         """Return the configuration that it runs with."""

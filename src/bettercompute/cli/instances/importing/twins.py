@@ -20,17 +20,19 @@ def check_may_continue(source: Source, record: ImportRecord, instance: Mapping[s
 
     `again`: the operator states that it is the same VM.
     """
-    name, is_recorded = instance["name"], record.instance_id == instance["instance_id"]
-    own_uuid = "give this VM a UUID and a MAC address of its own"
-    fix = f"if it is the same VM, import it by itself with --again, or else {own_uuid}"
+    name = instance["name"]
+    is_recorded = record.instance_id == instance["instance_id"]  # this user has begun the import, on this host
+    own_uuid_fix = "give this VM a UUID and a MAC address of its own"
+    fix = f"if it is the same VM, import it by itself with --again, or else {own_uuid_fix}"
     if is_recorded and record.is_of_another(source):
         problem = f"instance {name} is the import of {record.source}, which has the same UUID"
         # From the shutdown on, the other VM needs the record for its rollback.
         if record.is_switching or record.was_switched:
-            raise refuse_source(problem, own_uuid)
+            raise refuse_source(problem, own_uuid_fix)
         if not again:
             raise refuse_source(problem, fix)
-    # A VM that runs with the instance's MAC address is the one in service, which has migrated to this host.
+    # The import began elsewhere. A source that runs is the VM in service, which has since migrated to this host.
+    # A source that is off may be an old copy.
     elif not (is_recorded or again) and source.is_off():
         problem = f"another host or user has begun to import a VM with this UUID as {name}, and this one is off"
         raise refuse_source(f"{problem}, so it may be an old copy", fix)

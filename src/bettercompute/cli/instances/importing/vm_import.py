@@ -42,7 +42,7 @@ from bettercompute.text.quantities import format_duration, format_size
 __all__: list[str] = []
 
 # How long to wait for the host to report the state of the disks to the API.
-_REPORT_MS: Final = 120_000
+_HOST_REPORT_TIMEOUT_MS: Final = 120_000
 # How long to retry the request that finishes the import. The source is off by then, and waiting for the API is quicker
 # than running the command again, which would read all disks again.
 _FINISH_MS: Final = 300_000
@@ -79,6 +79,7 @@ class VmImport:
         self._choices = choices
         self._settings = settings
         self._client = settings.client
+        self._is_in_list = line is not None
         self._uuid = ""
         self._may_shut_down_late = False
         self._copy_bytes: dict[str, int] = {}
@@ -89,7 +90,7 @@ class VmImport:
 
         `taken` maps each UUID, name, MAC address and IP address of a list's earlier rows to the line that has it.
         """
-        with self._reporting():
+        with self._recording_errors():
             if self._settings.back:
                 self._check_rollback()
                 return
@@ -97,13 +98,13 @@ class VmImport:
             if not self._settings.dry_run:
                 self._record_reservation(review, instance)
             elif not _is_complete(instance):
-                self._predict(review)
+                self._predict_downtime(review)
 
     def carry_out(self) -> None:
         """Copy the disks, and with `--finish` switch over. With `--back`, undo that."""
         if self.outcome.errors or self._settings.dry_run:
             return
-        with self._reporting(), records.lock_record(self._uuid) as record:
+        with self._recording_errors(), records.lock_record(self._uuid) as record:
             if self._settings.back:
                 self._roll_back(record)
                 return
@@ -115,7 +116,7 @@ class VmImport:
             else:
                 review, instance = self._catch_up(review, instance, record)
             if self._settings.finish or _is_complete(instance):
-                with hangups.defer_sighup(), self._reporting():
+                with hangups.defer_sighup(), self._recording_errors():
                     if not _is_complete(instance):
                         instance = self._switch_over(review, instance, record)
                     self._verify_start(review, instance, record)
@@ -124,7 +125,7 @@ class VmImport:
         """Count the VM as down if its guest has shut down after the timeout, so that `doctor` and `--back` know it."""
         if not self._may_shut_down_late:
             return
-        with self._reporting():
+        with self._recording_errors():
             if parse_source(self._choices.source).is_off():
                 self._may_shut_down_late, self.is_down = False, True
                 self.refuse("it has shut down after the timeout, and is down: repeat the command, or give --back")
@@ -137,7 +138,7 @@ class VmImport:
         self.exit_code = self.exit_code or output.EXIT_USAGE
 
     @contextlib.contextmanager
-    def _reporting(self) -> Iterator[None]:
+    def _recording_errors(self) -> Iterator[None]:
         try:
             yield
         except _AlreadyReported:
@@ -154,7 +155,8 @@ class VmImport:
         """Record at once whose instance it is, because a row of a list may wait hours for its first pass."""
         with records.lock_record(self._uuid) as record:
             is_recorded = record.instance_id == instance["instance_id"]
-            # `_verify_start` refuses a source that runs beside its finished instance.
+            # Leave the record of a finished import as it is. Do not bind one to a source that runs beside its finished
+            # instance either: `_verify_start` refuses that source.
             if _is_complete(instance) and (is_recorded or not review.source.is_off()):
                 return
             _bind_record(record, review, instance)
@@ -164,27 +166,28 @@ class VmImport:
                 record.save()
 
     def _check_rollback(self) -> None:
+        """Decide whether `--back` applies to this VM: set the result to `ready` or `unchanged`, or refuse."""
         source = parse_source(self._choices.source)
         self._uuid = source.describe(self._choices.disks).hardware.uuid
         record = records.read(self._uuid)
-        is_listed, is_left_down = self.outcome.line is not None, record.is_left_down(source)
+        is_left_down = record.is_left_down(source)
         instance = None
-        if is_left_down or (record.instance_id and not is_listed):
+        if is_left_down or (record.instance_id and not self._is_in_list):
             instance = self._fetch_own_instance(record)
-        if not (is_listed or is_left_down or record.was_switched):
+        if not (self._is_in_list or is_left_down or record.was_switched):
             fix = "run this as the user and on the host that ran --finish"
             if record.instance_id:
                 fix = f"to give up its copy, run `better-compute instances delete {record.instance_id}`, or else {fix}"
             raise refuse_source("no switch of it is recorded", fix)
         # In a list, roll back only the VMs whose switch is unfinished. A VM that was switched successfully has
         # written data since, which a rollback would lose.
-        self.outcome.result = "unchanged" if is_listed and not is_left_down else "ready"
+        self.outcome.result = "unchanged" if self._is_in_list and not is_left_down else "ready"
         if instance is not None:
             self._leave_alone_if_in_service(record, instance)
 
     def _leave_alone_if_in_service(self, record: ImportRecord, instance: Instance) -> bool:
         """Keep a list from rolling back a VM that may have been in service. Return whether it is left alone."""
-        if self.outcome.line is None:
+        if not self._is_in_list:
             return False
         why = way_back.why_may_be_in_service(self._client, record, instance, probe=not self._choices.no_check)
         if why:
@@ -207,7 +210,7 @@ class VmImport:
         if self.outcome.result == "unchanged":
             return
         source = parse_source(self._choices.source)
-        with hangups.defer_sighup(), self._reporting():
+        with hangups.defer_sighup(), self._recording_errors():
             # Check again, because the record was not locked during the prompt, and a guest may have come up since.
             instance = self._fetch_own_instance(record)
             if self._leave_alone_if_in_service(record, instance):
@@ -247,8 +250,9 @@ class VmImport:
         instance = None
         try:
             if request is not None:
-                instance = self._request(review, request, record)
+                instance = self._reserve_or_fetch(review, request, record)
         finally:
+            # Report the findings even if the API has refused. They no longer matter once the import is complete.
             if instance is None or not _is_complete(instance):
                 for warning in review.warnings:
                     self.outcome.warn(warning)
@@ -270,7 +274,7 @@ class VmImport:
         """Keep a list's row, with its owner, from applying to a new VM that has got the name of a destroyed one."""
         if other_uuid := records.find_namesake(review.source, uuid=self._uuid):
             problem = f"in an earlier import this was another VM, with the UUID {other_uuid}"
-            if self.outcome.line is None:
+            if not self._is_in_list:
                 review.warnings.append(f"{problem}: check that the options are meant for this one")
             else:
                 review.refusals.append(f"{problem}: take it out of the list, or begin its import by itself")
@@ -286,29 +290,29 @@ class VmImport:
             instance = self._client.post("/v1/imports", request)
         return instance
 
-    def _request(self, review: Review, request: Mapping[str, Any], record: ImportRecord) -> Instance:
+    def _reserve_or_fetch(self, review: Review, request: Mapping[str, Any], record: ImportRecord) -> Instance:
         """Reserve or fetch the instance. If the review has any refusal, the request is only a dry run."""
 
-        def ask(*, dry_run: bool) -> Instance:
+        def post(*, dry_run: bool) -> Instance:
             return self._post_import({**request, "dry_run": dry_run})
 
-        # Look first, because a real request already changes an existing instance, such as its cloud-init drive.
-        earlier = ask(dry_run=True)
-        if earlier["existed"]:
-            twins.check_may_continue(review.source, record, earlier, again=self._settings.again)
+        # Begin with a dry run, because a real request changes an existing instance, such as its cloud-init drive.
+        preview = post(dry_run=True)
+        if preview["existed"]:
+            twins.check_may_continue(review.source, record, preview, again=self._settings.again)
         elif record.was_switched and not self._settings.again:
             review.refusals.append(
                 "it was switched over before, and that instance was deleted, so it is left alone: take it out of any "
                 "list, or import it by itself with --again"
             )
         # No address is needed if an earlier run has reserved the instance with the source's addresses.
-        if self._needs_address(review) and (record.has_new_addresses or not earlier["existed"]):
+        if self._needs_address(review) and (record.has_new_addresses or not preview["existed"]):
             problem = "its IP address is not known: give --address, or --drop addresses if it may get a new one"
             if self._settings.finish:
                 review.refusals.append(problem)
             else:
                 review.warnings.append(f"--finish would be refused, because {problem}")
-        return earlier if self._settings.dry_run or review.refusals else ask(dry_run=False)
+        return preview if self._settings.dry_run or review.refusals else post(dry_run=False)
 
     def _needs_address(self, review: Review) -> bool:
         """Return whether a running guest would lose its IP address, because no option or configuration states it."""
@@ -352,7 +356,7 @@ class VmImport:
             return review, instance
         began_s = time.monotonic()
         with contextlib.ExitStack() as stack:
-            read_bytes = self._copy(review, _open_disks(review, stack), instance, last=False)
+            read_bytes = self._copy_pass(review, _open_disks(review, stack), instance, last=False)
         if not self._settings.finish:
             self.outcome.result = "copied"
             if downtime.is_like_last_pass(read_bytes=read_bytes, sent_bytes=self.outcome.sent_bytes):
@@ -369,7 +373,7 @@ class VmImport:
         # If no address answers, the source may just be on another network segment, so none counts as unused.
         return answers.list_unreachable_addresses(found) if any(found.values()) else []
 
-    def _predict(self, review: Review) -> None:
+    def _predict_downtime(self, review: Review) -> None:
         try:
             with contextlib.ExitStack() as stack:
                 passes = [asyncio.run(downtime.predict(disk)) for disk in _open_disks(review, stack).values()]
@@ -398,7 +402,7 @@ class VmImport:
             found: Instance = self._client.get(path)
             return found
 
-        instance = poll_until(fetch, is_reported, until_s=deadline(_REPORT_MS))
+        instance = poll_until(fetch, is_reported, until_s=deadline(_HOST_REPORT_TIMEOUT_MS))
         if not is_reported(instance):
             why = (
                 "it is offline" if instance["host_away_since"] else views.describe_reason(instance) or instance["state"]
@@ -406,11 +410,11 @@ class VmImport:
             raise Unavailable(f"the host {instance['node_id']} has not confirmed the disks ({why}): try again later")
         return instance
 
-    def _copy(self, review: Review, disks: Mapping[str, SourceDisk], instance: Instance, *, last: bool) -> int:
+    def _copy_pass(self, review: Review, disks: Mapping[str, SourceDisk], instance: Instance, *, last: bool) -> int:
         """Copy the UEFI variables and the disks, and return the number of bytes read."""
         read_bytes = 0
-        # The second item is the reason why there are no usable variables.
-        if variables := review.uefi_variables()[0]:
+        variables, _why_unusable = review.uefi_variables()
+        if variables:
             asyncio.run(copy_uefi_variables(self._client, instance["instance_id"], variables, why=self._settings.why))
         # The empty id stands for the boot disk.
         volume_ids = ["", *(volume["volume_id"] for volume in instance["volumes"])]
@@ -439,9 +443,8 @@ class VmImport:
         source = review.source
         if not source.is_off():
             self.outcome.note("shutting it down")
-        # `stays_stopped`: the instance is not started after the switch. `came_protected`: it has deletion protection
-        # already, which a rollback may then lift.
-        record.stays_stopped, record.came_protected = review.stays_stopped(record), instance["protected"]
+        record.stays_stopped = review.stays_stopped(record)
+        record.came_protected = instance["protected"]  # a rollback may lift only a protection that it has now
         record.switch_began_at_ms = system_world().clock.now_ms()
         record.kept_addresses = [] if record.has_new_addresses else way_back.list_addresses(instance)
         self._record_switch(record, is_under_way=True)
@@ -462,7 +465,7 @@ class VmImport:
             with contextlib.ExitStack() as stack:
                 disks = _open_disks(review, stack)
                 with cutover.check_source_stays_off(source, [disk.name for disk in disks.values()]):
-                    self._copy(review, disks, instance, last=True)
+                    self._copy_pass(review, disks, instance, last=True)
                     self._wait_for(instance, _has_created_disks)
         with self._warning_on_error("the instance may be running: do not start the source, and repeat the command"):
             instance = self._finish(instance["instance_id"], is_off=source.is_off, start=not record.stays_stopped)
@@ -517,10 +520,9 @@ class VmImport:
     def _verify_start(self, review: Review, instance: Instance, record: ImportRecord) -> None:
         """Wait for the instance to start and for its guest to answer, and then record the switch as finished."""
         name = instance["name"]
-        # If `must_run` is false, any of the `SETTLED` states is accepted, including stopped.
-        must_run = instance["state"] == "starting" or (
-            record.is_switching and not record.stays_stopped and not self._choices.no_check
-        )
+        awaits_guest = record.is_switching and not record.stays_stopped and not self._choices.no_check
+        # In any other case a stopped instance is fine, as when a finished import is repeated after a later stop.
+        must_run = instance["state"] == "starting" or awaits_guest
         if not review.source.is_off():
             problem = f"it is running, although it was imported as {name}, which is {instance['state']}"
             raise conflict(Code.WRONG_STATE, problem, "shut one of them down; to import it again, delete the instance")
@@ -555,9 +557,8 @@ class VmImport:
             without_dhcp = (address for address in instance["addresses"] if ":" in address or not instance["dhcp"])
             excused = dict.fromkeys(without_dhcp, "which is new: set it in the guest")
         self.outcome.note(f"waiting up to {format_duration(wait_ms)} for the guest to answer")
-        found = self.outcome.answers = answers.wait_for_addresses(
-            self._client, instance, excused=excused, wait_ms=wait_ms
-        )
+        found = answers.wait_for_addresses(self._client, instance, excused=excused, wait_ms=wait_ms)
+        self.outcome.answers = found
         if not found:
             self.outcome.note(f"{instance['node_id']} is simulated or has an older bcd, so the guest was not asked")
         silent = answers.list_unreachable_addresses(found)

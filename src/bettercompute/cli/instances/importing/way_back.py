@@ -25,7 +25,7 @@ from bettercompute.vms.network.addresses import parse_span
 
 __all__: list[str] = []
 
-# A list rolls back only a switch that is younger. An older instance has probably been in service, even if it is off.
+# A list rolls back only switches younger than this. An older instance has probably been in service, even if it is off.
 _RECENT_MS: Final = 86_400_000
 
 
@@ -34,7 +34,8 @@ def why_may_be_in_service(client: ApiClient, record: ImportRecord, instance: Map
 
     The record only says that the guest had not answered when the command stopped waiting.
     """
-    # Such an instance has never run. Without `is_switching`, somebody else may have shut the source down.
+    # An instance that is still importing has never run. If no switch is under way, though, somebody else may have shut
+    # the source down on purpose, so the checks below apply.
     if instance["state"] == "importing" and record.is_switching:
         return ""
     began_at_ms = record.switch_began_at_ms or record.shutdown_at_ms
@@ -50,8 +51,9 @@ def why_may_be_in_service(client: ApiClient, record: ImportRecord, instance: Map
 def check_source_has_disks(review: Review) -> None:
     """Refuse a source that has lost a disk since the switch, as when its storage was cleared or retired."""
     source = review.source
-    # An archive has no rollback commands, and its files say nothing about the original VM.
-    if not (source.way_back(autostart=False) and source.is_off()):
+    is_archive = not source.way_back(autostart=False)  # only an archive has no rollback commands
+    # An archive's files say nothing about the original VM, and a VM that runs has its disks.
+    if is_archive or not source.is_off():
         return
     # A drive with a `fault` cannot have been imported.
     for drive in (drive for drive in review.vm.hardware.disks if not drive.fault):
@@ -71,10 +73,12 @@ def check_no_successor(client: ApiClient, vm: SourceVm, record: ImportRecord, in
 
     That may be the same VM, from a backup or by another import, or one that has since been given a freed address.
     """
-    is_deleted, own = instance["state"] == "deleted", list_addresses(instance)
+    is_deleted = instance["state"] == "deleted"
+    own = list_addresses(instance)
     mac_addresses = {vm.hardware.mac_address, instance["mac_address"]} if is_deleted else set()
     # An older record lacks the addresses, but a deleted instance still shows its last ones.
     kept = record.kept_addresses or ([] if record.has_new_addresses else own)
+    # The source's addresses that the instance no longer holds, so that another may have got them.
     released = set(kept) if is_deleted else set(kept).difference(own)
     if not (mac_addresses or released):
         return
@@ -99,7 +103,7 @@ def list_addresses(instance: Mapping[str, Any]) -> list[str]:
 
 def list_rollback_commands(source: Source, record: ImportRecord, *, is_protected: bool = False) -> list[str]:
     """Return what `roll_back_import` does, for an operator to type."""
-    unprotect = [f"better-compute instances set {record.instance_id} --no-protected"] * is_protected
+    unprotect = [f"better-compute instances set {record.instance_id} --no-protected"] if is_protected else []
     return [
         *unprotect,
         f"better-compute instances delete {record.instance_id} --wait",
@@ -123,8 +127,9 @@ def roll_back_import(client: ApiClient, source: Source, record: ImportRecord, *,
     for command in _source_commands(source, record):
         output_of(*shlex.split(command))
     # `was_switched` with a deleted instance marks a rollback, after which another import needs `--again`.
-    record.was_switched, record.is_switching, record.is_locked, record.shutdown_at_ms = True, False, False, None
-    record.switch_began_at_ms, record.shutdown_timed_out = None, False
+    record.was_switched = True
+    record.is_switching = record.is_locked = record.shutdown_timed_out = False
+    record.shutdown_at_ms = record.switch_began_at_ms = None
     record.save()
 
 
@@ -148,9 +153,10 @@ def unreserved_address_warnings(client: ApiClient, record: ImportRecord, instanc
         return  # the rollback has succeeded all the same
     spans = [parse_span(text) for text in network["reserved"]]
     for address in map(ip_address, kept):
-        if not any(
+        is_reserved = any(
             span.version == address.version and int(span.first) <= int(address) <= int(span.last) for span in spans
-        ):
+        )
+        if not is_reserved:
             yield (
                 f"its IP address {address} is not reserved, so a new instance may get it: "
                 f"run `better-compute networks set {network['name']} --reserve {address}`"
