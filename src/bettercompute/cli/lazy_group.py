@@ -46,11 +46,12 @@ class _LazyCommands(Mapping[str, Any]):
             target = getattr(import_module(module), attribute)
             # The attribute is the command itself, or a dict of commands by name.
             target = target[name] if isinstance(target, Mapping) else target
-            command = self._cache[name] = _command(name, target, takes_program=lazy_command.takes_program)
+            command = _build_command(name, target, takes_program=lazy_command.takes_program)
+            self._cache[name] = command
             command.hidden = lazy_command.hidden
             # `more` names further subcommands of this group, in a module that is slow to import.
             if lazy_command.more:
-                table = dict.fromkeys(lazy_command.more.names, LazyCommand(lazy_command.more.where, ""))
+                table = dict.fromkeys(lazy_command.more.names, LazyCommand(lazy_command.more.where, summary=""))
                 command.commands = ChainMap(cast("Any", _LazyCommands(table)), command.commands)
         return self._cache[name]
 
@@ -163,12 +164,13 @@ class _LightCommandAdapter(Command):
         return self._light.main(options)
 
 
-def _command(name: str, target: Any, *, takes_program: bool) -> Any:
+def _build_command(name: str, target: Any, *, takes_program: bool) -> Any:
     """Build the click command for a function, a `typer.Typer` or a `LightCommand`.
 
     With `takes_program`, the arguments after `--` are a program to run, and are not parsed.
     """
-    if not callable(target):  # a `LightCommand`: its module loads argparse, which no other command needs
+    # Only a `LightCommand` is not callable. `isinstance` would import its module and argparse, which costs time.
+    if not callable(target):
         return _LightCommandAdapter(target)
     # Help without rich's frames: drawing them costs more than everything else that `--help` does.
     wrapper_app = typer.Typer(add_completion=False, rich_markup_mode=None)
@@ -179,11 +181,12 @@ def _command(name: str, target: Any, *, takes_program: bool) -> Any:
         wrapper_app.command(name, cls=ProgramCommand if takes_program else Command)(target)
     command = get_group(wrapper_app).commands[name]
     add_ca_file_option(command)
-    _report_errors(command)
+    _wrap_with_error_reporting(command)
     return command
 
 
 def _use_our_classes(group: typer.Typer) -> None:
+    """Make typer build all commands and groups in `group` with our help format and our handling of `--wait`."""
     for command in group.registered_commands:
         command.cls = Command
     for inner in group.registered_groups:
@@ -192,10 +195,10 @@ def _use_our_classes(group: typer.Typer) -> None:
         _use_our_classes(inner.typer_instance)
 
 
-def _report_errors(command: Any) -> None:
+def _wrap_with_error_reporting(command: Any) -> None:
     """Make an expected error end a command, or any command of a group, with one sentence and its exit code."""
     for subcommand in getattr(command, "commands", {}).values():
-        _report_errors(subcommand)
+        _wrap_with_error_reporting(subcommand)
     if (callback := command.callback) is None:
         return
 

@@ -93,7 +93,8 @@ class LightCommand:
             say_error(error.message)
             return self.failed_exit_code or exit_code_of(error)
         except OSError as error:
-            say_error(f"{f'{error.filename}: ' if error.filename else ''}{error.strerror or error}")
+            prefix = f"{error.filename}: " if error.filename else ""
+            say_error(f"{prefix}{error.strerror or error}")
             return self.failed_exit_code or EXIT_USAGE
 
     def parse(self, arguments: Sequence[str]) -> argparse.Namespace:
@@ -117,7 +118,8 @@ class LightCommand:
             if self.rest is TrailingArguments.EVERYTHING:
                 hint = f"; options for {self.name.split()[-1]} itself go after {self.arguments[0].name}"
             parser.error(parser.unknown(unknown[0]) + hint)
-        missing = [argument.name for argument in self.arguments if argument.required][len(options.words) :]
+        required = [argument.name for argument in self.arguments if argument.required]
+        missing = required[len(options.words) :]
         if missing and not options.help:
             if suggestion := self.suggest and self.suggest(options.words):
                 parser.error(f"{missing[0]} is missing; did you mean `{self.name} {suggestion}`?")
@@ -150,6 +152,7 @@ def _without_leading_separator(words: list[str]) -> list[str]:
 
 def _open_closed_streams() -> None:
     """Open /dev/null for each standard stream that the caller has closed; else a socket would take its number."""
+    # `os.open` returns the lowest free number, so the first one above 2 shows that 0, 1 and 2 are open.
     while (descriptor := os.open(os.devnull, os.O_RDWR)) <= STANDARD_ERROR:
         pass
     os.close(descriptor)

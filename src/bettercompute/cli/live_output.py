@@ -37,13 +37,13 @@ class _OutputCursor:
         self.next_offset = 0
         self.stage = ""
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
-        self._line = ""
+        self._partial_line = ""
 
     def lines(self, data: bytes, *, final: bool = False) -> list[str]:
         """Return the lines that are complete now."""
-        *complete, self._line = (self._line + self._decoder.decode(data, final)).split("\n")
-        if self._line and (final or len(self._line) > LINE_CHARACTERS_MAX):
-            complete, self._line = [*complete, self._line], ""
+        *complete, self._partial_line = (self._partial_line + self._decoder.decode(data, final)).split("\n")
+        if self._partial_line and (final or len(self._partial_line) > LINE_CHARACTERS_MAX):
+            complete, self._partial_line = [*complete, self._partial_line], ""
         return [output.printable(line[:LINE_CHARACTERS_MAX].rstrip("\r")) for line in complete]
 
 
@@ -60,7 +60,7 @@ class Live(Protocol):
 
 
 class LiveOutput:
-    """Follows the output of the commands of a run."""
+    """Implements `Live` by polling the API for the output of a run's commands."""
 
     def __init__(self, client: ApiClient) -> None:
         self._client = client
@@ -71,7 +71,7 @@ class LiveOutput:
         for command_id, node_id in islice(waiting.items(), FOLLOWED_MAX):
             self._followed.setdefault(command_id, _OutputCursor(node_id))
         path = path_of("batches", batch_id, "output")
-        while waiting:
+        while waiting:  # `waiting` does not change here: the loop ends with the first answer that has no new output
             offsets = [
                 f"{command_id}:{self._followed[command_id].next_offset}" for command_id in self._ids_to_poll(waiting)
             ]

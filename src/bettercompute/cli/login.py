@@ -37,7 +37,8 @@ def logout() -> None:
 
 def _login(api: str | None) -> None:
     variables = environment()
-    access, saved = profile.find(variables, api=api), profile.saved(variables)
+    access = profile.find(variables, api=api)  # the API to sign in to, from the option, the environment or the profile
+    saved = profile.saved(variables)  # only what the profile file has
     if saved.get("token") and saved.get("api") and not profile.is_for(saved, access.address):
         raise refuse(
             Reason.INVALID_CONFIG,
@@ -60,7 +61,8 @@ def _login(api: str | None) -> None:
 
 def _wait(client: ApiClient, authorization: Any) -> Any:
     """Poll until the user has signed in with the browser, and return the session."""
-    interval_s, deadline_s = authorization["interval_s"], time.monotonic() + authorization["expires_in_s"]
+    interval_s = authorization["interval_s"]
+    deadline_s = time.monotonic() + authorization["expires_in_s"]
     while time.monotonic() < deadline_s:
         time.sleep(interval_s)
         try:

@@ -94,12 +94,14 @@ def logs(
 def _print_all(client: ApiClient, body: dict[str, Any]) -> dict[str, Any]:
     """Run the command, print its output as it comes, and return the finished command."""
     # An interrupted request may have created the command. Repeating it with this key returns the command's id.
-    key, command_id, ended = system_world().ids.uuid7(), "", False
+    key = system_world().ids.uuid7()
+    command_id = ""
+    ended = False
     try:
         batch = client.post("/v1/commands", body, idempotency_key=key)
         command_id = batch["commands"][0]["id"]
-        # This field lists the target nodes that are not connected.
-        if batch["without_session"]:
+        offline_nodes = batch["without_session"]
+        if offline_nodes:
             output.fail(f"{body['nodes'][0]} is not connected: nothing can be read", code=output.EXIT_UNAVAILABLE)
         printer, explainer = _OutputPrinter(client, command_id), _WaitExplainer(client, body["nodes"][0], command_id)
         while True:
@@ -123,13 +125,14 @@ class _WaitExplainer:
         self._client = client
         self._node_path, self._why_path = path_of("nodes", node_id), path_of("commands", command_id, "why")
         self._reason_due_at = time.monotonic() + REASON_AFTER_S
+        self._has_printed_reason = False
         self._node_due_at = time.monotonic() + NODE_EVERY_S
         self._offline = False
 
     def explain(self, command_state: str) -> None:
         now = time.monotonic()
-        if command_state == "pending" and now >= self._reason_due_at:
-            self._reason_due_at = float("inf")
+        if command_state == "pending" and now >= self._reason_due_at and not self._has_printed_reason:
+            self._has_printed_reason = True
             output.note(f"[waiting: {self._get(self._why_path)['reasons'][0]['sentence']}]")
         if now >= self._node_due_at:
             self._node_due_at = now + NODE_EVERY_S
@@ -155,7 +158,10 @@ class _OutputPrinter:
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")  # a character may span two chunks
 
     def print_new(self, *, final: bool) -> None:
-        while (answer := retry_unavailable(lambda: self._client.get(self._path, from_offset=self._offset)))["items"]:
+        while True:
+            answer = retry_unavailable(lambda: self._client.get(self._path, from_offset=self._offset))
+            if not answer["items"]:
+                break
             # The offset goes backwards if the node's daemon, bcd, has started the command over.
             if answer["items"][0]["offset"] < self._offset:
                 output.note("[bcd has restarted on the node, and reads the logs again]")

@@ -66,9 +66,11 @@ def describe(machines: Sequence[MachineReview]) -> Iterator[str]:
 def _describe_bmc_action(payload: messages.site.BmcPowerPayload | messages.site.BmcRotatePayload) -> str:
     if isinstance(payload, messages.site.BmcRotatePayload):
         # `factory_password` allows the change even if the BMC identifies its machine only afterwards.
-        return f"    rotate   the password of its BMC{', before that has named its machine' * payload.factory_password}"
+        suffix = ", before that has named its machine" if payload.factory_password else ""
+        return f"    rotate   the password of its BMC{suffix}"
     action = str(MessageToDict(payload).get("action", "unspecified")).removeprefix("POWER_ACTION_")
-    return f"    power    {action.lower().replace('_', '-')}{', and boot from the network' * payload.network_boot}"
+    suffix = ", and boot from the network" if payload.network_boot else ""
+    return f"    power    {action.lower().replace('_', '-')}{suffix}"
 
 
 def _identity(place: str, guard: messages.MachineGuard) -> str:
@@ -84,5 +86,7 @@ def _describe_disk_action(payload: messages.DiskWipePayload | messages.DeployIma
     if isinstance(payload, messages.DiskWipePayload):
         level = MessageToDict(payload).get("level", "unspecified")
         return f"    wipe     {disks}, level {str(level).removeprefix('WIPE_LEVEL_').lower()}"
-    joins = "with" if payload.with_bcd else "without"
-    return f"    write    {disks}: image {payload.image_sha256.hex()}, as host {payload.hostname}, {joins} bcd"
+    with_or_without = "with" if payload.with_bcd else "without"
+    return (
+        f"    write    {disks}: image {payload.image_sha256.hex()}, as host {payload.hostname}, {with_or_without} bcd"
+    )

@@ -124,7 +124,7 @@ def show(client: ApiClient, name: str, *, owner: str | None, json: bool) -> None
         {
             **{fact: network.get(fact) for fact in ("name", "title", "owner", "range", "mtu")},
             "filtered": "yes" if network.get("filtered") else "no",
-            "subnets": "\n".join(map(_subnet, network.get("subnets", ()))),
+            "subnets": "\n".join(map(_describe_subnet, network.get("subnets", ()))),
             "labels": "\n".join(labels_of(network)),
             "addresses": f"{network['addresses_used']:,} of {network['addresses_total']:,} in use",
             "members": "\n".join(f"{member['address']}  {member['name']}" for member in network["members"]),
@@ -142,11 +142,12 @@ def remove(client: ApiClient, names: Sequence[str], *, owner: str | None, json: 
         else:
             output.console.print(f"{name}: removed")
 
-    if exit_code := send_each(names, remove_one)[1]:
+    _, exit_code = send_each(names, remove_one)
+    if exit_code:
         raise typer.Exit(exit_code)
 
 
-def _subnet(subnet: Mapping[str, Any]) -> str:
+def _describe_subnet(subnet: Mapping[str, Any]) -> str:
     settings = {"gives out": subnet["allocation_pools"], "name servers": subnet["nameservers"]}
     if (gateway := subnet.get("gateway")) is not None:
         settings["gateway"] = [gateway or "none"]
@@ -154,11 +155,13 @@ def _subnet(subnet: Mapping[str, Any]) -> str:
 
 
 def _print_changed(network: Mapping[str, Any], *, owner: str | None, json: bool) -> None:
-    name, owner_option = network["name"], f" --owner {owner}" if owner else ""
+    name = network["name"]
+    owner_option = f" --owner {owner}" if owner else ""
     if json:
         output.print_json(network)
     elif network["range"]:
-        ranges = ", ".join(subnet["range"] for subnet in network.get("subnets", [network]))
+        subnets = network.get("subnets", [network])  # an older API has only the network's one `range`
+        ranges = ", ".join(subnet["range"] for subnet in subnets)
         output.console.print(f"{name}: {ranges}; addresses for {network['addresses_total']:,} instances")
         output.note(f"next: better-compute instances create NAME --image IMAGE{owner_option} --join {name}")
     else:

@@ -84,10 +84,11 @@ def remove(
     ]
     if not found:
         raise typer.BadParameter(f"{wish!r} is not reserved: see `better-compute reserved-addresses list`")
-    if found[1:]:
+    if len(found) > 1:
         raise typer.BadParameter(f"several owners have reserved {wish}: add --owner")
     remove_each(client, _PATH, found, json=json)
 
 
 def _join_value(reservation: dict[str, Any]) -> str:
+    """Return `NETWORK=ADDRESS`, as `instances create --join` takes it."""
     return f"{reservation['network']}={reservation['address']}"

@@ -138,8 +138,8 @@ def write_zones(
                 f"{written.path}: {output.pluralize(found['records'], 'name')}, serial {written.serial}"
             )
 
-    # `send_each` goes on after a refused zone, and returns the answers and an exit code.
-    if exit_code := send_each(zone, write)[1]:
+    _, exit_code = send_each(zone, write)  # it goes on after a refused zone
+    if exit_code:
         raise typer.Exit(exit_code)
 
 
@@ -148,7 +148,7 @@ def _check_forward(name: str, address_text: str) -> None:
     address = parse_address(address_text)
     family = socket.AF_INET if address.version == 4 else socket.AF_INET6
     try:
-        found = sorted({str(info[4][0]) for info in socket.getaddrinfo(f"{name}.", None, family)})
+        found = sorted({str(sockaddr[0]) for *_, sockaddr in socket.getaddrinfo(f"{name}.", None, family)})
     except socket.gaierror as error:
         output.fail(
             f"cannot resolve {name} ({error.strerror}): add {_forward_record(name, str(address))}, or try again"

@@ -58,9 +58,8 @@ def set_router(
     json: Json = False,
 ) -> None:
     """Attach or detach a router, or switch it off. No guest is restarted."""
-    if not (
-        request := drop_unset_fields({"network": "" if network == "none" else network, "subnet": subnet, "nat": nat})
-    ):
+    request = drop_unset_fields({"network": "" if network == "none" else network, "subnet": subnet, "nat": nat})
+    if not request:
         raise typer.BadParameter("nothing to change: give --network, --nat or --no-nat")
     target = with_query(path_of(_PATH, name), owner=owner)
     _print(ApiClient.from_environment(api).patch(target, request), json=json)

@@ -38,11 +38,11 @@ def snapshot(
         raise typer.BadParameter("give either --name to take a snapshot, or --remove to remove one")
     client = ApiClient.from_environment(api)
 
-    def send(one: str) -> Any:
+    def send(instance_name: str) -> Any:
         if remove is not None:
-            return client.delete(path_of("instances", one, "snapshots", remove))
+            return client.delete(path_of("instances", instance_name, "snapshots", remove))
         return client.post(
-            path_of("instances", one, "snapshots"),
+            path_of("instances", instance_name, "snapshots"),
             drop_unset_fields({"name": name, "over_quota": over_quota or None}),
         )
 
@@ -86,5 +86,6 @@ def revert(
         wanted=SETTLED,
         wait_ms=wait,
         json=json,
+        # `{}` stands for the instance's name.
         after_failure="`better-compute instances revert {} --cancel` goes on with the disks as they were",
     )

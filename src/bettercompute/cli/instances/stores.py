@@ -31,14 +31,14 @@ _KINDS: Final = {"s3": "S3", "signed-http": "HTTP with signed addresses", "http"
 _Name = Annotated[str, typer.Argument(help="As `stores list` shows it.")]
 _Region = Annotated[str | None, typer.Option(help="The bucket's region, such as eu-central-1.")]
 _Default = Annotated[bool, typer.Option("--default", help="The default for cold migrations and backups.")]
-_OVERWRITES: Final = "Accept backup storage that ignores conditional writes."
-_RECOVERY: Final = "An age public key, age1..., from `age-keygen`. Keep its secret half offline."
+_OVERWRITES_HELP: Final = "Accept backup storage that ignores conditional writes."
+_RECOVERY_KEY_HELP: Final = "An age public key, age1..., from `age-keygen`. Keep its secret half offline."
 
 
 @app.command()
 def add(
     name: Annotated[str, typer.Argument(help="The name for --store, such as offsite.")],
-    recovery_key: Annotated[str, typer.Option(metavar="KEY", help=_RECOVERY)],
+    recovery_key: Annotated[str, typer.Option(metavar="KEY", help=_RECOVERY_KEY_HELP)],
     s3: Annotated[str | None, typer.Option("--s3", metavar="URL", help="A bucket: https://SERVER/BUCKET.")] = None,
     http: Annotated[str | None, typer.Option(metavar="URL", help="A folder that accepts PUT, GET and DELETE.")] = None,
     region: _Region = None,
@@ -49,7 +49,7 @@ def add(
         str | None,
         typer.Option(metavar="SECRET", help="With --http: secret://NAME, with the key of nginx's secure_link."),
     ] = None,
-    allow_overwrites: Annotated[bool, typer.Option("--allow-overwrites", help=_OVERWRITES)] = False,
+    allow_overwrites: Annotated[bool, typer.Option("--allow-overwrites", help=_OVERWRITES_HELP)] = False,
     default: _Default = False,
     _wait: NoWait = None,
     api: Api = None,
@@ -98,7 +98,7 @@ def set_store(
         str | None, typer.Option(metavar="SECRET", help="Another secret for its login or its links.")
     ] = None,
     recovery_key: Annotated[str | None, typer.Option(metavar="KEY", help="A new age public key, age1....")] = None,
-    allow_overwrites: Annotated[bool | None, typer.Option(help=_OVERWRITES)] = None,
+    allow_overwrites: Annotated[bool | None, typer.Option(help=_OVERWRITES_HELP)] = None,
     default: _Default = False,
     _wait: NoWait = None,
     api: Api = None,
@@ -162,7 +162,7 @@ def scan(
     # "locked" lists the chains whose keys neither the database has nor the given recovery keys can decrypt.
     found: dict[str, Any] = {"adopted": [], "damaged": [], "skipped": {}, "locked": [], "image_copies": []}
     request: dict[str, Any] = {"after": "", "keys": {}}
-    while request["after"] is not None:
+    while request["after"] is not None:  # `after` is the cursor, and the last page's `next` is null
         page = client.post(path, request)
         found["adopted"] += page["adopted"]
         found["damaged"] += page["damaged"]

@@ -20,7 +20,7 @@ def print_instance_notes(client: ApiClient, instances: Sequence[Mapping[str, Any
     """Print the licences that each instance is billed for, and warn if an instance is too small for Windows."""
     warn_of_small_windows(instances)
     for instance in instances:
-        prices = _prices(client, instance["instance_id"]) if instance.get("licences") else {}
+        prices = _licence_price_suffixes(client, instance["instance_id"]) if instance.get("licences") else {}
         for name in instance.get("licences", ()):
             output.note(
                 f"{instance['name']} pays for the licence {name}{prices.get(name, '')} until a rebuild without it"
@@ -29,7 +29,7 @@ def print_instance_notes(client: ApiClient, instances: Sequence[Mapping[str, Any
 
 def print_rebuild_licences(client: ApiClient, instance: str, *, image: str | None, isos: Sequence[str]) -> None:
     """Name the licences that a rebuild would bring. The instance lists them only after the rebuild."""
-    for name, price in _prices(client, instance, image=image, isos=list(isos), rebuild=True).items():
+    for name, price in _licence_price_suffixes(client, instance, image=image, isos=list(isos), rebuild=True).items():
         output.note(f"the new system pays for the licence {name}{price}")
 
 
@@ -43,7 +43,7 @@ def unbilled_licences(client: ApiClient, instance: Mapping[str, Any]) -> list[st
         priced = client.get("/v1/prices")["licences"] if names or instance.get("os") == "windows" else {}
     except Refused, Unavailable:
         return []
-    if priced and not names:
+    if priced and not names:  # without licences, the prices were only fetched for Windows
         return [f"it runs Windows, and pays for no licence: to bill one, give --licence {' or '.join(priced)}"]
     return [f"the licence {name} has no price, so it is free" for name in names if name not in priced]
 
@@ -63,8 +63,11 @@ def _is_small(instance: Mapping[str, Any]) -> bool:
     )
 
 
-def _prices(client: ApiClient, instance: str, **change: Any) -> dict[str, str]:
-    """Return each licence's price as a message suffix. A quote that fails must not fail the command."""
+def _licence_price_suffixes(client: ApiClient, instance: str, **change: Any) -> dict[str, str]:
+    """Map each licence that the instance would have after `change` to a text such as ` (5 EUR a month)`.
+
+    The result is empty if the API gives no quote, because a note must not fail the command.
+    """
     try:
         quote = client.get(path_of("instances", instance, "quote"), **change)
     except Refused, Unavailable:

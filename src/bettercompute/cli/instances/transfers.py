@@ -48,8 +48,8 @@ def transfer(
     request = drop_unset_fields({"owner": to, "reference": reference})
     request |= {"with_backups": with_backups, "keep_keys": keep_keys, "over_quota": over_quota}
 
-    def post(name: str, **more: bool) -> Any:
-        return client.post(with_query(path_of("instances", name, "transfer"), why=why or None), request | more)
+    def post(name: str, **extra: bool) -> Any:
+        return client.post(with_query(path_of("instances", name, "transfer"), why=why or None), request | extra)
 
     def send(name: str) -> Any:
         result = post(name)
@@ -112,13 +112,14 @@ def _losses(result: dict[str, Any], heading: str) -> str:
 
 
 def _summary(result: dict[str, Any]) -> str:
-    instance, left = result["instance"], result["backups_left"]
+    instance, kept_backups = result["instance"], result["backups_left"]
     text = f"{instance['name']} belongs to {instance['owner'] or 'no owner'}"
     if instance["reference"]:
         text += f" as the order {instance['reference']}"
     if result["backups_given"]:
         text += f", with {output.pluralize(len(result['backups_given']), 'backup')}"
-    if left:
+    if kept_backups:
         keeper = result["former_owner"] or "the provider"
-        text += f"; {keeper} keeps {output.pluralize(len(left), 'backup')}, unless you repeat this with --with-backups"
+        count = output.pluralize(len(kept_backups), "backup")
+        text += f"; {keeper} keeps {count}, unless you repeat this with --with-backups"
     return text

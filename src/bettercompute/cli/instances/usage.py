@@ -63,9 +63,10 @@ def usage(
     # Look the name up among deleted instances too. Several instances may have had it.
     name_matches = client.pages("/v1/instances", name=instance, owner=owner, all=True) if instance else ()
     # If no instance has that name, the argument is taken as an id. None selects all instances.
+    instance_ids = [match["instance_id"] for match in name_matches] or [instance]
     days = (
         day
-        for instance_id in [match["instance_id"] for match in name_matches] or [instance]
+        for instance_id in instance_ids
         for day in client.pages("/v1/usage", instance_id=instance_id, owner=owner, until=until, **{"from": first})
     )
     rows = days if daily else _sums(days, period={"from": first, "until": until})

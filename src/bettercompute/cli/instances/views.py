@@ -31,6 +31,7 @@ def summary(instance: Mapping[str, Any]) -> str:
 
 
 def _first_nic_addresses(instance: Mapping[str, Any]) -> list[str]:
+    """Return the instance's own and floating IP addresses, without those of its further, private NICs."""
     return [*instance["addresses"], *(floating["address"] for floating in instance.get("floating_addresses", ()))]
 
 
@@ -91,11 +92,12 @@ def print_list(instances: Iterable[Mapping[str, Any]], *, wide: bool, empty: str
 
 def _notes(instance: Mapping[str, Any]) -> list[str]:
     """Return what an operator must know beside the state."""
+    # Each key is a note, which applies if its value is true.
     facts = {
         "host offline": instance["host_away_since"] and instance["state"] != "deleted",
         instance["reason"]: instance["reason"],
-        "moving": _is_running(instance, "move"),
-        "backing up": _is_running(instance, "backup"),
+        "moving": _has_running_workflow(instance, "move"),
+        "backing up": _has_running_workflow(instance, "backup"),
         "suspended": instance["suspended"],
         "address blocked": instance.get("blocks"),
         "throttled": instance.get("throttle_bits_per_second"),
@@ -108,7 +110,7 @@ def _notes(instance: Mapping[str, Any]) -> list[str]:
     return [note for note, applies in facts.items() if applies]
 
 
-def _is_running(instance: Mapping[str, Any], workflow_type: str) -> bool:
+def _has_running_workflow(instance: Mapping[str, Any], workflow_type: str) -> bool:
     workflow = instance.get("workflow")
     return workflow is not None and (workflow["type"], workflow["state"]) == (workflow_type, "running")
 
@@ -215,10 +217,12 @@ def print_details(instance: Mapping[str, Any], workflows: Sequence[Mapping[str, 
     A workflow is a long operation, such as a backup or a migration. `workflows` must be sorted newest first.
     """
     newest = {workflow["type"]: workflow for workflow in reversed(workflows)}
-    # `kept_devices` describes the virtual hardware of a VM that does not have the usual devices, as after an import.
-    is_compatible = instance.get("devices") == "compatible"
+    # `kept_devices` describes unusual virtual hardware: that of `--devices compatible`, or what an import has kept.
+    devices_title = "compatible devices" if instance.get("devices") == "compatible" else "kept devices"
     # `system_image` is what the OS was installed from. It differs from `image` if `image` is a backup.
-    creator, system = instance.get("created_by"), instance.get("system_image", instance["image"])
+    system = instance.get("system_image", instance["image"])
+    system_title = "installed from" if instance.get("from_iso") else "image"
+    creator = instance.get("created_by")
     output.print_facts(
         {
             "name": instance["name"],
@@ -241,7 +245,7 @@ def print_details(instance: Mapping[str, Any], workflows: Sequence[Mapping[str, 
             "location": _location(instance),
             "node": instance["node_id"],
             "node offline since": dated(instance["host_away_since"]),
-            "installed from" if instance.get("from_iso") else "image": system,
+            system_title: system,
             "restored from": "" if system == instance["image"] else instance["image"],
             "spread group": instance.get("spread_group"),
             "prefers hosts with": instance.get("selector"),
@@ -258,7 +262,7 @@ def print_details(instance: Mapping[str, Any], workflows: Sequence[Mapping[str, 
             "licences": ", ".join(instance.get("licences", ())),
             "vcpus": instance["vcpus"],
             "memory": format_size(instance["memory_bytes"]),
-            "compatible devices" if is_compatible else "kept devices": instance.get("kept_devices"),
+            devices_title: instance.get("kept_devices"),
             "gpus": ", ".join(instance.get("device_ids", ())),
             "gpu model": instance.get("gpu_model"),
             "booking": instance.get("booking_id"),

@@ -184,12 +184,13 @@ def delete(
         lines = [f"  {_summary(client.get(_volume_url(volume_name, owner)))}" for volume_name in name]
         confirm("\n".join(["This deletes, with all data:", *lines]))
 
-    def delete_one(one: str) -> None:
-        client.get(_volume_url(one, owner))  # refuses an unknown name
-        client.delete(_volume_url(one, owner))
-        output.print_done("name", one, "deleted", json=json)
+    def delete_one(volume_name: str) -> None:
+        client.get(_volume_url(volume_name, owner))  # refuses an unknown name
+        client.delete(_volume_url(volume_name, owner))
+        output.print_done("name", volume_name, "deleted", json=json)
 
-    if exit_code := send_each(name, delete_one)[1]:
+    _, exit_code = send_each(name, delete_one)
+    if exit_code:
         raise typer.Exit(exit_code)
 
 

@@ -24,7 +24,7 @@ class ZoneFileUpdate:
 
 def update(folder: Path, zone: str, text: str) -> ZoneFileUpdate:
     """Replace the file of a zone if its records have changed. The operator's own records are in ZONE.extra."""
-    stem = reverse_zones.parse_zone(zone).name.replace("/", "_")
+    stem = reverse_zones.parse_zone(zone).name.replace("/", "_")  # a classless zone (RFC 2317) may have a slash
     path = folder / f"{stem}.zone"
     old = _read(path)
     if old and not old.startswith(reverse_zones.HEADER):
@@ -34,8 +34,9 @@ def update(folder: Path, zone: str, text: str) -> ZoneFileUpdate:
         )
     # Append ZONE.extra instead of using $INCLUDE, so that a change in that file raises the serial too.
     extra = _read(folder / f"{stem}.extra")
-    new = reverse_zones.next_zone_file(old, text + (extra and extra.rstrip("\n") + "\n"))
-    # None means that the records are unchanged.
+    if extra:
+        text += extra.rstrip("\n") + "\n"
+    new = reverse_zones.next_zone_file(old, text)  # None if the records are unchanged
     if new is not None:
         _replace(path, new)
     return ZoneFileUpdate(path=path, serial=reverse_zones.serial_of(new or old), changed=new is not None)
