@@ -151,6 +151,7 @@ def _is_under_way(instance: Mapping[str, Any]) -> bool:
 
 def _lacks_iso(instance: Mapping[str, Any]) -> bool:
     """Return whether the instance runs without its ISO file, which has failed or is still being fetched."""
+    # Both callers have ruled out an unconfirmed change, so only that download can be under way in a running instance.
     return instance["state"] == "running" and (instance["reason"] in ISO_FAILURE_REASONS or _is_under_way(instance))
 
 
