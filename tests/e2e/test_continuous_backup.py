@@ -124,7 +124,7 @@ def test_a_restore_takes_only_what_the_signer_has_signed(history, copy, new, cha
 @pytest.mark.long
 def test_format_1_without_signatures_is_restored(copy, new):
     [series], names = series_in(copy), {}
-    for piece in series.pieces:
+    for piece in series.chunks:
         stored = (copy / piece.name).read_bytes()[:-64]
         names[piece] = replace(piece, digest=catalog.digest_of(stored)).name
         (copy / piece.name).rename(copy / names[piece]).write_bytes(stored)
@@ -174,7 +174,7 @@ def test_a_database_that_went_back_does_not_follow_the_last_series(new, tmp_path
     with old.running():
         old.save(2)
     *_, before, last = series_in(target)
-    assert before.name not in {piece.series for piece in last.pieces}
+    assert before.name not in {piece.series for piece in last.chunks}
     if way == "snapshot":
         assert "--history" in new.refusal("restore", target)
     chosen = ("--history", last.name) if way == "snapshot" else ()

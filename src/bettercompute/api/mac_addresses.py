@@ -102,5 +102,7 @@ async def _shapes(queries: Queries, bindings: Sequence[Binding], *, is_applied: 
             instance_name=None if holder is None else holder.entry.name,
             problem=problem,
         )
-        for binding, network, holder, problem in await mac_addresses.show(queries, bindings, is_spread=is_applied)
+        for binding, network, holder, problem in await mac_addresses.show(
+            queries, bindings, reports_outdated_specs=is_applied
+        )
     ]

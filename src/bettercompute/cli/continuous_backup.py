@@ -379,7 +379,7 @@ def _job(
     return output.run(
         lambda: Job(
             target=_retrying_target(target, region=region, login_file=login_file),
-            wish=options,
+            options=options,
             identities=[identity for path in key_files or () for identity in recovery_keys.read_secret_keys(path)],
             note=output.note,
         )

@@ -83,12 +83,12 @@ class LostCommitDetector:
         if stamp is None:  # this process is starting, and has no commits to look for
             await lost_tail.detect_and_set_holds(connection)
             return
-        stamp_shows_no_loss = await history_stamps.compare_with_database(connection, stamp) is Verdict.NOTHING
+        stamp_shows_no_loss = await history_stamps.compare_with_database(connection, stamp) is Verdict.NO_LOSS
         has_own_commits = stamp_shows_no_loss and await history_stamps.are_audited(connection, audit_ids)
         if has_own_commits:
             # The commits of other processes may still be missing, so a new timeline gets its holds all the same. If
             # this process was the only one running, passing its id spares the holds that a long outage would get.
-            await lost_tail.detect_and_set_holds(connection, survivor=self._process_id)
+            await lost_tail.detect_and_set_holds(connection, intact_process=self._process_id)
             await lost_tail.record_commits_intact(connection, self._process_id)
             return
         # A commit of this process is missing. The stamp also reveals a rollback that began no new timeline.

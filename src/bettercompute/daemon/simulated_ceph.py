@@ -121,13 +121,13 @@ class CephState:
         """Connect a guest whose key `answer` has accepted."""
         self.clients[client] = Client(image=image, address=address, known_writes=self.images[image].writes)
 
-    def close(self, client: str, *, tells: bool = True) -> None:
+    def close(self, client: str, *, notifies_ceph: bool = True) -> None:
         """End a connection, and drop its waiting writes.
 
-        `tells` means that the client notifies Ceph. If it does not, or its link is cut, the watcher stays for a while.
+        If the client does not notify Ceph, or its link is cut, the watcher stays for a while.
         """
         found = self.clients.pop(client, None)
-        if found is not None and (not tells or found.address in self.cut):
+        if found is not None and (not notifies_ceph or found.address in self.cut):
             found.ended, found.waiting = True, []
             self.clients[f"ended-{self.new_id()}"] = found
 

@@ -78,7 +78,7 @@ async def add(cloud: Cloud, new_rules: Sequence[NewRule]) -> list[Json]:
         raise refusals.invalid("a request adds rules to one security group: send at least one, and all for that group")
     group = await security_groups.get(new_rules[0].security_group_id, cloud)
     names = await security_groups.find_remote_group_names(
-        cloud, group, gets_one=any(rule.remote_group_id for rule in new_rules)
+        cloud, group, adding_remote_rule=any(rule.remote_group_id for rule in new_rules)
     )
     existing = {rule.text for rule in rule_views.rules_of(group, names)}
     added = []

@@ -178,13 +178,15 @@ def names_of(groups: Sequence[FirewallShape]) -> GroupNames:
     return {group.firewall_id: group.name for group in groups}
 
 
-async def find_remote_group_names(cloud: Cloud, group: FirewallShape, *, gets_one: bool = False) -> GroupNames:
+async def find_remote_group_names(
+    cloud: Cloud, group: FirewallShape, *, adding_remote_rule: bool = False
+) -> GroupNames:
     """Return the names of all groups by id, or nothing if no rule of `group` refers to a remote group.
 
-    `gets_one` means that the caller is about to add such a rule. Most groups have none, which saves a request.
+    Most groups have no such rule, which saves a request, unless the caller is about to add one.
     """
     has_remote_group = any(rule.source_firewall for rule in (*group.rules, *group.outbound_rules))
-    return names_of(await cloud.api.every(FirewallShape, "firewalls")) if has_remote_group or gets_one else {}
+    return names_of(await cloud.api.every(FirewallShape, "firewalls")) if has_remote_group or adding_remote_rule else {}
 
 
 async def views(cloud: Cloud) -> list[Json]:

@@ -38,7 +38,7 @@ async def set_restore_holds(database: Database, evidence: str) -> bool:
 
 async def detect_from_stamp(transaction: Transaction, stamp: Stamp, *, witness: str) -> None:
     """Act on a stamp that `witness`, such as "The node h1", has shown."""
-    if await history_stamps.compare_with_database(transaction, stamp) is Verdict.NOTHING:
+    if await history_stamps.compare_with_database(transaction, stamp) is Verdict.NO_LOSS:
         return
     await transaction.execute("lost_tail.lock")
     # Compare again under the lock: another process may have acted on another stamp meanwhile.

@@ -52,7 +52,7 @@ class Stamp:
 class Verdict(Enum):
     """What a stamp says about the database."""
 
-    NOTHING = auto()
+    NO_LOSS = auto()
     """The database has it. Or it is too old, forged, or was lost in a restore that is known."""
     LOST_IN_TAIL = auto()
     """The stamp is among the commits that were lost at the database's last switch to a new timeline."""
@@ -98,10 +98,10 @@ async def compare_with_database(queries: Queries, stamp: Stamp) -> Verdict:
     # `is_of_tail`: it is recent enough to have been lost at the last switch to a new timeline.
     body, mac = stamp.data[: _BODY.size], stamp.data[_BODY.size :]
     if row["is_ours"] or not hmac.compare_digest(mac, await _mac(queries, body)):
-        return Verdict.NOTHING
+        return Verdict.NO_LOSS
     if not row["is_explained"]:
         return Verdict.ROLLED_BACK
-    return Verdict.LOST_IN_TAIL if row["is_of_tail"] else Verdict.NOTHING
+    return Verdict.LOST_IN_TAIL if row["is_of_tail"] else Verdict.NO_LOSS
 
 
 async def queue_unknown_for_review(transaction: Transaction, shown: Mapping[str, bytes]) -> set[str]:

@@ -68,14 +68,14 @@ class Holds:
 
 
 async def detect_and_set_holds(
-    connection: DedicatedConnection, *, recovered: bool = False, failed_ms: int | None = None, survivor: str = ""
+    connection: DedicatedConnection, *, recovered: bool = False, failed_ms: int | None = None, intact_process: str = ""
 ) -> None:
     """Set the holds if the data was last served on another timeline, or has been loaded into another cluster.
 
     `recovered`: the caller has restored a backup and replayed its WAL. Set the holds even if no new timeline shows,
         as after a major upgrade of PostgreSQL.
     `failed_ms`: when the old server failed. Without it, that server may have taken orders until now.
-    `survivor`: the calling process, if it has found all its commits.
+    `intact_process`: the calling process, if it has found all its commits.
     """
     [identity] = await connection.fetch("lost_tail.identity")
     if not (recovered or identity["is_other_cluster"] or identity["is_other_timeline"]):
@@ -99,7 +99,7 @@ async def detect_and_set_holds(
             # every process.
             processes = None if recovered else await history_stamps.running_processes(transaction)
             # If the only process has found all its commits, it committed nothing in the span.
-            is_idle = processes == [survivor]
+            is_idle = processes == [intact_process]
             await _hold(transaction, lost, processes=processes, is_idle=is_idle)
         await transaction.execute("lost_tail.store_identity")
 

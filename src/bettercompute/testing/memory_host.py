@@ -732,7 +732,7 @@ class MemoryHost:
 
     def _close_pool_disks(self, allocation_id: str, *, graceful: bool) -> None:
         if self.pools is not None:
-            self.pools.close(allocation_id, tells=graceful)
+            self.pools.close(allocation_id, notifies_ceph=graceful)
 
     def _media(self, plan: Plan) -> tuple[bytes, ...]:
         media = iso_hashes_of(plan.entry)

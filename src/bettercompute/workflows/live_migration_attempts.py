@@ -90,7 +90,7 @@ class MigrationAttempts(WorkflowData):
         return bool(self.wanted) and len(self.refused) < HOSTS_MAX and not is_guest_the_obstacle(self.refusals)
 
     @property
-    def is_as_named(self) -> bool:
+    def repeats_earlier_refusals(self) -> bool:
         """Whether every refusal repeats one from an earlier migration, so that a dry run would have shown it."""
         if is_guest_the_obstacle(self.earlier) and is_guest_the_obstacle(self.refusals):
             return True

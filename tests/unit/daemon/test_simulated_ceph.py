@@ -46,7 +46,7 @@ def test_a_waiting_write_lands_when_the_link_returns_unless_the_fence_still_stan
 
 
 @pytest.mark.parametrize(
-    "fall_silent", [lambda state: state.cut.add(OLD), lambda state: state.close("old", tells=False)]
+    "fall_silent", [lambda state: state.cut.add(OLD), lambda state: state.close("old", notifies_ceph=False)]
 )
 def test_a_watcher_outlives_its_client_by_30_seconds(state, fall_silent):
     fall_silent(state)

@@ -30,8 +30,8 @@ HOUR_MS = 3_600_000
 
 
 def made_up(dice, times_ms, *, after=None, server="0123abcd", position=None, **origin):
-    """Return a series with a piece of the log at each time. It continues the series `after`."""
-    name, pieces, keys = f"{server}/{dice.randrange(2 * 10**12, 9 * 10**12)}", [], 0
+    """Return a series with a chunk of the log at each time. It continues the series `after`."""
+    name, chunks, keys = f"{server}/{dice.randrange(2 * 10**12, 9 * 10**12)}", [], 0
     position = position or (after.end if after else 1 << 30)
     for step, at_ms in enumerate(times_ms):
         end = position + dice.randint(1, 1 << 24)
@@ -47,15 +47,15 @@ def made_up(dice, times_ms, *, after=None, server="0123abcd", position=None, **o
         )
         if step == 0 or dice.random() < 0.2:
             base = replace(log, kind=ChunkKind.BASE, number=2, at_ms=at_ms - 5)
-            pieces += [base, *(replace(log, kind=ChunkKind.PART, end=0, number=number) for number in range(2))]
+            chunks += [base, *(replace(log, kind=ChunkKind.PART, end=0, number=number) for number in range(2))]
         if step == 0 or dice.random() < 0.2:
             keys += 1
-            pieces.append(replace(log, kind=ChunkKind.KEYS, start=0, end=0, number=keys))
-        pieces.append(replace(log, number=keys))
+            chunks.append(replace(log, kind=ChunkKind.KEYS, start=0, end=0, number=keys))
+        chunks.append(replace(log, number=keys))
         position = end
     contains = {**after.origin.contains, after.name: after.end} if after else {}
     origin = Origin(**{"installation": "0a", "signer": "0b", "contains": contains, **origin})
-    return Series(name=name, pieces=pieces, head=Head(newest=(base, pieces[-1])), origin=origin, files=[name])
+    return Series(name=name, chunks=chunks, head=Head(newest=(base, chunks[-1])), origin=origin, files=[name])
 
 
 def steps(from_ms, count=5):
@@ -64,7 +64,7 @@ def steps(from_ms, count=5):
 
 def without(every, names):
     kept = [series for series in every if series.name not in names]
-    return [replace(series, pieces=[one for one in series.pieces if one.name not in names]) for series in kept]
+    return [replace(series, chunks=[one for one in series.chunks if one.name not in names]) for series in kept]
 
 
 def expired(every, *, before_ms, now_ms=2 * T0, spare=0):
@@ -85,9 +85,9 @@ def test_retention_keeps_what_later_restores_need_and_each_lost_piece_is_a_gap(s
     for number in range(3):
         every.append(made_up(dice, steps(T0 + 1000 * number, dice.randint(2, 19)), after=every and every[-1]))
     dice.shuffle(every)
-    assert all(Chunk.named(one.name) == one and not Chunk.named(f"{one.name}.tmp") for one in every[0].pieces)
+    assert all(Chunk.named(one.name) == one and not Chunk.named(f"{one.name}.tmp") for one in every[0].chunks)
     assert all(heads.parse_head(heads._head_bytes(one.head)) == one.head for one in every)
-    times_ms = [piece.at_ms - 1 for series in every for piece in series.log]
+    times_ms = [chunk.at_ms - 1 for series in every for chunk in series.log]
     before_ms = dice.choice(times_ms)
     kept = without(every, expired(every, before_ms=before_ms))
     assert sum(base.at_ms <= before_ms for series in kept for base in series.bases) == 1
@@ -95,7 +95,7 @@ def test_retention_keeps_what_later_restores_need_and_each_lost_piece_is_a_gap(s
         plan = select_restore(kept, wish).plans[0]
         assert plan == select_restore(every, wish).plans[0]
         assert not plan.gaps()
-        lost = dice.choice([piece for piece in plan.pieces if all(piece not in one.head.newest for one in kept)])
+        lost = dice.choice([chunk for chunk in plan.chunks if all(chunk not in one.head.newest for one in kept)])
         assert select_restore(without(kept, [lost.name]), wish).plans[0].gaps()
 
 
@@ -200,7 +200,7 @@ def test_the_signer_chooses_among_installations_and_names_its_own_server(dice):
 def test_the_log_of_a_rolled_back_process_is_left_out(dice):
     series = made_up(dice, steps(T0))
     strays = [replace(one, end=one.end + more, at_ms=T0 + 99) for one in series.log[1:3] for more in (-1, 0, 1)]
-    assert replace(series, pieces=[*strays, *series.pieces]).log == series.log
+    assert replace(series, chunks=[*strays, *series.chunks]).log == series.log
 
 
 def test_a_rolled_back_process_that_fills_a_segment_is_left_out_too(dice):
@@ -209,12 +209,12 @@ def test_a_rolled_back_process_that_fills_a_segment_is_left_out_too(dice):
     bounds = [(first.end, end - 400, T0 + 10), (end - 400, end, T0 + 10), (end, end + 50, T0 + 20)]
     real = [replace(first, start=start, end=stop, at_ms=at_ms) for start, stop, at_ms in bounds]
     stray = replace(first, start=first.end, end=end, digest="f" * 16)
-    series = replace(series, pieces=[*series.pieces, stray, *real], head=Head(newest=(series.bases[0], real[-1])))
+    series = replace(series, chunks=[*series.chunks, stray, *real], head=Head(newest=(series.bases[0], real[-1])))
     assert series.log == [first, *real]
 
 
 def test_the_warning_about_a_repaired_fault_does_not_hide_lost_keys():
-    status = ArchiveStatus(saved_ms=T0, fault="a piece is missing", fault_ms=T0, lost_keys="signer.key")
+    status = ArchiveStatus(saved_ms=T0, fault="a chunk is missing", fault_ms=T0, lost_keys="signer.key")
     assert evaluate_archive(status, now_ms=T0).level is Level.FAILED
 
 
@@ -312,7 +312,7 @@ def test_a_process_that_was_rolled_back_within_a_write_notices_the_later_head(di
 def test_a_series_without_a_readable_head_is_still_a_rival(dice, head):
     shared, bucket = made_up(dice, steps(T0)), VersionedBucket(versions_max=9)
     real, image = (made_up(dice, steps(T0 + since_ms), after=shared) for since_ms in (100, 200))
-    bucket.files |= {piece.name: b"" for piece in real.pieces}
+    bucket.files |= {chunk.name: b"" for chunk in real.chunks}
     bucket.files |= {} if head is None else {head_name(real.name, 1): head}
     asyncio.run(heads.write_origin(bucket, real.name, real.origin))
     listed = asyncio.run(heads.HeadReader().read(bucket))
@@ -328,7 +328,7 @@ class FailingBucket(VersionedBucket):
         self.error, self.fails, self.said = error, lambda _: False, []
         self.reader = unreadable.DamageDetectingTarget(self, note=self.said.append)
         for series in every:
-            self.files |= {piece.name: b"data" for piece in series.pieces}
+            self.files |= {chunk.name: b"data" for chunk in series.chunks}
             asyncio.run(heads.HeadWriter(series.name).write(self, series.head))
             asyncio.run(heads.write_origin(self, series.name, series.origin))
 
@@ -409,7 +409,7 @@ def test_unreadable_terms_count_as_damaged_but_not_during_an_outage(dice, error)
 def test_nothing_expires_while_an_abandoned_series_cannot_say_which_base_backup_it_needs(dice):
     shared = made_up(dice, steps(T0))
     left = made_up(dice, steps(T0 + 100), after=shared)
-    left = replace(left, head=None, pieces=left.of(ChunkKind.LOG))
+    left = replace(left, head=None, chunks=left.of(ChunkKind.LOG))
     tip = made_up(dice, steps(T0 + 200), after=shared, abandons={left.name: left.end})
     own = [shared, left, tip]
     history = histories_of(own)[0]
@@ -425,7 +425,7 @@ def test_forks_of_format_2_are_inferred_from_positions(dice):
     def add(series):
         names.append(f"{series.server}/{series.log[0].at_ms - 9}")
         newest = [replace(one, series=names[-1]).name for one in series.head.newest]
-        bucket.files |= {replace(one, series=names[-1]).name: b"" for one in series.pieces}
+        bucket.files |= {replace(one, series=names[-1]).name: b"" for one in series.chunks}
         bucket.files[origin_name(names[-1])] = json.dumps({"format": 2, "newest": newest}).encode()
         return [history.tip.name for history in histories_of(asyncio.run(read_catalog(bucket)))]
 
@@ -441,15 +441,15 @@ def following(series, last, *, has_own_base=True):
     follows = (base, tail) if base.series == tail.series else (*last.head.follows, tail)
     if has_own_base:
         return replace(series, head=replace(series.head, follows=follows))
-    pieces = [piece for piece in series.pieces if piece.kind in (ChunkKind.LOG, ChunkKind.KEYS)]
-    return replace(series, pieces=pieces, head=Head(newest=(base, pieces[-1]), follows=follows))
+    chunks = [chunk for chunk in series.chunks if chunk.kind in (ChunkKind.LOG, ChunkKind.KEYS)]
+    return replace(series, chunks=chunks, head=Head(newest=(base, chunks[-1]), follows=follows))
 
 
 async def prune_and_check(every, *, before_ms):
     """Prune as the server does, with a check after each deletion. Return the series that are left."""
     bucket = VersionedBucket(versions_max=9)
     for series in every:
-        bucket.files |= {piece.name: b"" for piece in series.pieces}
+        bucket.files |= {chunk.name: b"" for chunk in series.chunks}
         await heads.write_origin(bucket, series.name, series.origin)
         await heads.HeadWriter(series.name).write(bucket, series.head)
     own = await read_catalog(bucket)
@@ -491,7 +491,7 @@ def test_pruning_breaks_no_restore_after_restarts_with_and_without_a_base_backup
     for number, has_own_base in enumerate([*dice.choices([False, True], k=3), True], 1):
         series = made_up(dice, steps(T0 + 1000 * number, dice.randint(2, 30)), after=every[-1])
         every.append(following(series, every[-1], has_own_base=has_own_base))
-    before_ms = dice.choice([piece.at_ms for series in every for piece in series.log])
+    before_ms = dice.choice([chunk.at_ms for series in every for chunk in series.log])
     assert every[-1].name in asyncio.run(prune_and_check(every, before_ms=before_ms))
 
 
@@ -533,7 +533,7 @@ def test_a_folder_of_the_backup_that_cannot_be_listed_is_not_empty(tmp_path, mon
 @pytest.mark.parametrize("is_live", [True, False])
 def test_a_head_is_stale_only_if_it_has_not_moved_during_the_listing(dice, is_live):
     bucket, series = VersionedBucket(versions_max=9), made_up(dice, steps(T0))
-    bucket.files = dict.fromkeys((piece.name for piece in series.pieces), b"")
+    bucket.files = dict.fromkeys((chunk.name for chunk in series.chunks), b"")
     writer, names = heads.HeadWriter(series.name), bucket.names
     asyncio.run(heads.write_origin(bucket, series.name, series.origin))
     asyncio.run(writer.write(bucket, Head(newest=(series.bases[0], series.log[1]))))

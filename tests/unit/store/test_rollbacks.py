@@ -71,7 +71,7 @@ async def test_no_stamp_of_a_lost_history_sets_the_holds_a_second_time(database)
 async def test_a_restore_explains_the_stamps_that_it_has_lost(database):
     lost = await stamp_of(database, lost=True)
     await recovery.mark(database)
-    assert await history_stamps.compare_with_database(database, lost) is Verdict.NOTHING
+    assert await history_stamps.compare_with_database(database, lost) is Verdict.NO_LOSS
 
 
 async def test_a_rollback_is_noticed_after_its_numbers_were_used_again_and_dates_from_the_snapshot(database):
@@ -116,7 +116,7 @@ async def test_a_node_cannot_make_up_a_stamp(database):
         altered[position] ^= 1 << dice.randrange(8)
         assert (
             await history_stamps.compare_with_database(database, history_stamps.parse(bytes(altered)))
-            is Verdict.NOTHING
+            is Verdict.NO_LOSS
         )
     assert [size for size in range(300) if history_stamps.parse(dice.randbytes(size))] == [len(genuine.data)]
 
@@ -127,7 +127,7 @@ async def test_the_old_stamp_of_a_cloned_or_long_offline_node_proves_nothing(dat
     await database.query("SELECT setval('stamp_numbers', 1000000)")
     await stamp_of(database)
     assert len(await database.query("SELECT FROM stamps")) == 1
-    assert await history_stamps.compare_with_database(database, old) is Verdict.NOTHING
+    assert await history_stamps.compare_with_database(database, old) is Verdict.NO_LOSS
     assert not await database.retrying(
         lambda transaction: history_stamps.queue_unknown_for_review(transaction, {"h1": old.data})
     )

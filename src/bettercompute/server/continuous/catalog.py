@@ -185,7 +185,7 @@ class RestorePlan:
     """For a restore to a time: no commit before this position is later than that time, whatever its clock said."""
 
     @property
-    def pieces(self) -> list[Chunk]:
+    def chunks(self) -> list[Chunk]:
         """All chunks that the restore reads."""
         return [*self.keys, *self.parts, *self.log]
 
@@ -231,7 +231,7 @@ class Series:
     """The chunks that the target lists or the head names, with the inherited ones."""
 
     name: str
-    pieces: Sequence[Chunk]
+    chunks: Sequence[Chunk]
     """By `start` and `number`."""
     head: Head | None
     """None: it is missing or damaged."""
@@ -289,11 +289,11 @@ class Series:
     @property
     def own_chunks(self) -> list[Chunk]:
         """The chunks that it has not inherited."""
-        return [chunk for chunk in self.pieces if chunk.series == self.name]
+        return [chunk for chunk in self.chunks if chunk.series == self.name]
 
     def of(self, kind: ChunkKind) -> list[Chunk]:
         """Return its chunks of one kind."""
-        return [chunk for chunk in self.pieces if chunk.kind is kind]
+        return [chunk for chunk in self.chunks if chunk.kind is kind]
 
     def missing_keys(self) -> list[str]:
         """Return a message for each `KEYS` chunk that is missing, and that a restore to some time would need.

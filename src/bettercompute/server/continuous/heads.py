@@ -149,7 +149,7 @@ class HeadReader:
         self._tails = {
             item.name: await self._tail(target, item.name, is_thorough) for item in all_series if item.head is None
         }
-        return [replace(item, pieces=self._tails.get(item.name, item.pieces)) for item in all_series]
+        return [replace(item, chunks=self._tails.get(item.name, item.chunks)) for item in all_series]
 
     async def _tail(self, target: Target, name: str, is_thorough: bool) -> list[Chunk]:
         """Return the last log chunk of a series without a head, as a list that is empty if there is none."""
@@ -171,7 +171,7 @@ class HeadReader:
             head = await self._head(target, origin_file, is_thorough)
             if head:
                 origin = Origin(began_ms=int(name.partition("/")[2]))
-        return Series(name=name, pieces=head.newest if head else (), head=head, origin=origin, files=files)
+        return Series(name=name, chunks=head.newest if head else (), head=head, origin=origin, files=files)
 
     async def _origin(self, target: Target, file: str) -> Origin | None:
         # If this path is cached as a head, it is of format 1 or 2 and holds no origin.

@@ -90,7 +90,7 @@ class History:
 
 def has_data(series: Series) -> bool:
     """Return whether a series can be restored, or might if it had its head."""
-    return bool(series.bases or (series.head is None and series.pieces))
+    return bool(series.bases or (series.head is None and series.chunks))
 
 
 def may_share_installation(series: Series, other: Series) -> bool:
@@ -144,6 +144,6 @@ def _describe_writer(series: Series) -> dict[str, Any]:
         "installation": origin.installation or None,
         "server": series.server,
         "signer": origin.signer or None,
-        "encrypted": any(chunk.is_encrypted for chunk in series.pieces),
+        "encrypted": any(chunk.is_encrypted for chunk in series.chunks),
         "recovery_key_ends_with": origin.recovery_key or None,
     }

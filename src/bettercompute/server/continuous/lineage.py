@@ -41,7 +41,7 @@ async def connected(dsn: str) -> AsyncIterator[DedicatedConnection]:
 def build_next_series(lineage: Lineage, *, server: str) -> Series:
     """Return the series that this database would begin now."""
     origin = Origin(installation=lineage.installation, contains=lineage.contains, abandons=lineage.abandons)
-    return Series(name=f"{server}/", pieces=(), head=Head(), origin=origin)
+    return Series(name=f"{server}/", chunks=(), head=Head(), origin=origin)
 
 
 def find_conflicting_series(own: Series, all_series: Sequence[Series]) -> list[Series]:
@@ -61,7 +61,7 @@ def describe_conflict(own: Series, rivals: Sequence[Series]) -> str:
         return f"another installation has its backup in this target, in the folder {foreign.server}"
     if not rivals:
         return ""
-    newest = max((chunk for series in rivals for chunk in series.pieces), key=lambda chunk: chunk.at_ms)
+    newest = max((chunk for series in rivals for chunk in series.chunks), key=lambda chunk: chunk.at_ms)
     return (
         f"the target has changes that this database lacks, which {newest.series} saved until {time_text(newest.at_ms)}"
     )
@@ -114,15 +114,19 @@ async def backfill_after_upgrade(connection: DedicatedConnection, target: Target
         await backup_lineage.record_contained_positions(transaction, ends)
 
 
-async def record_restore(dsn: str, history: History, series: Series, *, position: int, every: Sequence[Series]) -> None:
+async def record_restore(
+    dsn: str, history: History, series: Series, *, position: int, all_series: Sequence[Series]
+) -> None:
     """Record that the database has `series` up to `position`, and abandon the installation's other data."""
     contains = {**(series.origin or Origin()).contains, series.name: position}
-    ids_of_server = [other.installation for other in every if other.server == history.tip.server and other.installation]
+    ids_of_server = [
+        other.installation for other in all_series if other.server == history.tip.server and other.installation
+    ]
     # `tip` is the last series of the restored history. If it has no installation id, use that of its server's others.
     installation = history.tip.installation or next(iter(ids_of_server), "")
     not_contained = [
         other
-        for other in every
+        for other in all_series
         if may_share_installation(history.tip, other) and contains.get(other.name, -1) < other.end
     ]
     async with connected(dsn) as connection, connection.transaction() as transaction:

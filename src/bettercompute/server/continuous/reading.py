@@ -32,15 +32,15 @@ async def read_catalog(target: Target, *, server: str = "") -> list[Series]:
     # The heads come first, so that the listing has all that they name, even while a server writes.
     surveyed = await HeadReader().read(target)
     known = {series.name: series for series in surveyed if server in ("", series.server)}
-    chunks = defaultdict(set, {name: set(series.pieces) for name, series in known.items()})
+    chunks = defaultdict(set, {name: set(series.chunks) for name, series in known.items()})
     for name in await target.names(f"{server}/" if server else ""):
         if chunk := Chunk.named(name):
             chunks[chunk.series].add(chunk)
     all_series = []
     for name, own in chunks.items():
-        series = known.get(name) or Series(name=name, pieces=(), head=None)
+        series = known.get(name) or Series(name=name, chunks=(), head=None)
         found = own | (series.head or Head()).inherited(chunks)
-        all_series.append(replace(series, pieces=sorted(found, key=lambda chunk: (chunk.start, chunk.number))))
+        all_series.append(replace(series, chunks=sorted(found, key=lambda chunk: (chunk.start, chunk.number))))
     return _with_inferred_origins([series for series in all_series if not _is_left_over(series, all_series)])
 
 
@@ -51,7 +51,7 @@ async def drop_log_added_during_listing(target: Target, all_series: Sequence[Ser
         return list(all_series)
     ends = {series.name: series.end for series in await HeadReader().read(target)}
     later = {chunk for series in all_series if ends.get(series.name, 0) > series.end for chunk in series.unconfirmed}
-    return [replace(series, pieces=[chunk for chunk in series.pieces if chunk not in later]) for series in all_series]
+    return [replace(series, chunks=[chunk for chunk in series.chunks if chunk not in later]) for series in all_series]
 
 
 def _is_left_over(series: Series, all_series: Sequence[Series]) -> bool:
@@ -60,7 +60,7 @@ def _is_left_over(series: Series, all_series: Sequence[Series]) -> bool:
     if series.files or series.bases:
         return False
     starts = [base.start for other in all_series if other.server == series.server for base in other.bases]
-    return bool(starts) and all(chunk.end <= min(starts) for chunk in series.pieces)
+    return bool(starts) and all(chunk.end <= min(starts) for chunk in series.chunks)
 
 
 def _with_inferred_origins(all_series: Sequence[Series]) -> list[Series]:
@@ -122,7 +122,7 @@ def describe_missing_files(all_series: Sequence[Series]) -> list[str]:
     """Return a message for each file that is missing from the listing."""
     faults = []
     for series in all_series:
-        if series.head is None and series.pieces:
+        if series.head is None and series.chunks:
             faults.append(describe_missing_head(series))
         elif series.origin is None and series.bases:
             faults.append(f"{catalog.origin_name(series.name)} is missing or damaged")
@@ -156,7 +156,7 @@ async def find_file_faults(
     if bad or describe_missing_files(all_series):
         names = {series.name for series in all_series}
         all_series = [series for series in await read_catalog(target) if series.name in names]
-    wanted = {chunk for series in all_series if has_data(series) for chunk in series.pieces}
+    wanted = {chunk for series in all_series if has_data(series) for chunk in series.chunks}
     return [
         *describe_missing_files(all_series),
         *(f"{chunk.name} is {fault}" for chunk, fault in bad.items() if chunk in wanted),

@@ -41,7 +41,7 @@ class Job:
     """The inputs of a restore or a verification."""
 
     target: Target
-    wish: RestoreOptions
+    options: RestoreOptions
     """The operator's options, such as the time to restore to."""
     identities: Sequence[Any]
     """The age private keys that decrypt the chunks."""
@@ -92,11 +92,11 @@ def _subfolders_with_heads(paths: Sequence[str]) -> list[str]:
     return sorted(folders)
 
 
-def download(job: Job, choice: RestoreSelection, scratch: Path, *, kept: Path | None = None) -> RestorePlan:
-    """Unpack the first intact plan into `scratch`, and return it. The downloads are cached in `kept`."""
+def download(job: Job, choice: RestoreSelection, scratch: Path, *, cache_folder: Path | None = None) -> RestorePlan:
+    """Unpack the first intact plan into `scratch`, and return it. The downloads are cached in `cache_folder`."""
     faults: list[Fault] = []
     for plan in choice.plans:
-        fault = next(iter(plan.gaps()), None) or asyncio.run(_download(job, plan, scratch, kept))
+        fault = next(iter(plan.gaps()), None) or asyncio.run(_download(job, plan, scratch, cache_folder))
         if fault is None:
             older = [f"{skipped.sentence}: an older base backup is used, and nothing is lost" for skipped in faults]
             for warning in (*older, *choice.warnings):
@@ -116,7 +116,7 @@ def prepare_matching_keys(job: Job, choice: RestoreSelection, plan: RestorePlan,
     needs = asyncio.run(_needs_of(dsn, files=keys.lost))
     chosen = keys.folder
     fallbacks = _earlier_folders(job, choice, plan, scratch)
-    if job.wish.until_ms is not None and job.wish.until_ms < planned_keys.at_ms:
+    if job.options.until_ms is not None and job.options.until_ms < planned_keys.at_ms:
         # The plan's keys were saved after the restore time, so the previous snapshot of the key folder may fit better.
         before, after = next(fallbacks, None), chosen
         if before:
@@ -159,7 +159,7 @@ def _saved_keys(job: Job, chunk: Chunk, scratch: Path) -> KeyFiles | None:
     stored = asyncio.run(job.target.read(chunk.name, bytes_max=FILE_BYTES_MAX))
     with contextlib.suppress(Refused):
         if stored and catalog.digest_of(stored) == chunk.digest:
-            data = packing.unpack(chunk, stored, identities=job.identities, signer=job.wish.signer)
+            data = packing.unpack(chunk, stored, identities=job.identities, signer=job.options.signer)
             (scratch / KEYS).write_bytes(data)
             return KeyFiles.read(scratch / KEYS)
     return None
@@ -183,16 +183,18 @@ def _suggest_alternative(intact_ms: int) -> str:
     return f"give --until {time_text(intact_ms)} and lose what came later" if intact_ms else "restore a dump"
 
 
-async def _download(job: Job, plan: RestorePlan, scratch: Path, kept: Path | None) -> Fault | None:
-    chunks = plan.pieces
+async def _download(job: Job, plan: RestorePlan, scratch: Path, cache_folder: Path | None) -> Fault | None:
+    chunks = plan.chunks
     progress = Progress(job.note)
     count = size_bytes = 0
     with (scratch / embedded_replay.BASE).open("wb") as base:
-        async with contextlib.aclosing(fetch(_Cache(job.target, kept) if kept else job.target, chunks)) as fetched:
+        async with contextlib.aclosing(
+            fetch(_Cache(job.target, cache_folder) if cache_folder else job.target, chunks)
+        ) as fetched:
             async for chunk, stored, fault_state in fetched:
                 if fault_state:
                     return plan.fault(chunk, fault_state)
-                data = packing.unpack(chunk, stored, identities=job.identities, signer=job.wish.signer)
+                data = packing.unpack(chunk, stored, identities=job.identities, signer=job.options.signer)
                 if chunk.kind is ChunkKind.LOG:
                     embedded_replay.add_log(scratch, data, start=chunk.start)
                 elif chunk.kind is ChunkKind.PART:
@@ -209,8 +211,8 @@ def replay(job: Job, plan: RestorePlan, scratch: Path) -> tuple[int, int]:
     end = plan.log[-1].end
     until = None
     # No commit before the log position `stops_after` is later than the requested time.
-    if plan.stops_after is not None and job.wish.until_ms is not None:
-        until = ReplayTarget(position=plan.stops_after, time_ms=job.wish.until_ms)
+    if plan.stops_after is not None and job.options.until_ms is not None:
+        until = ReplayTarget(position=plan.stops_after, time_ms=job.options.until_ms)
     job.note(f"replaying the log since the base backup of {time_text(plan.base.at_ms)}")
     replayed = embedded_replay.replay(scratch, end=end, until=until)
     if replayed.is_cut:

@@ -8,7 +8,7 @@ changes may affect.
 
 Each run of a server writes one *series* of uploaded files, which are called *chunks*. A history is named after its last
 series, the `tip`. A chunk of the log has only the commits before its `at_ms`, hence `at_ms - 1`. `choice.plans` are the
-ways to restore a series, the shortest first. `job.wish` has the operator's options.
+ways to restore a series, the shortest first. `job.options` has the operator's options.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def restore(config: ServerConfig, job: Job, *, failed_ms: int | None, replace: b
     if embedded.exists(data_dir) and not replace:
         raise backup.would_replace("the database holds an installation")
     all_series = replaying.catalog_of(job.target)
-    choice = select_restore(all_series, job.wish)
+    choice = select_restore(all_series, job.options)
     saved_ms = choice.plans[0].log[-1].at_ms - 1
     if failed_ms is not None and not saved_ms <= failed_ms <= now_ms:
         fix = f"give a time between the server's last upload, {time_text(saved_ms)}, and now"
@@ -83,9 +83,9 @@ def restore(config: ServerConfig, job: Job, *, failed_ms: int | None, replace: b
         embedded.replacing(data_dir, keep_as=previous) as scratch,
         _downloads(data_dir / "downloads", choice, job) as cache_folder,
     ):
-        plan = replaying.download(job, choice, scratch, kept=cache_folder)
+        plan = replaying.download(job, choice, scratch, cache_folder=cache_folder)
         with backup_file.open_backup(scratch / replaying.KEYS) as saved:
-            _check_not_within_upgrade(saved, choice, until_ms=job.wish.until_ms)
+            _check_not_within_upgrade(saved, choice, until_ms=job.options.until_ms)
             # Refuse an unusable backup before the replay. `replace=True` leaves the comparison with the local keys to
             # the second call below, because `prepare_matching_keys` may choose other keys.
             backup.checked_keys(config, saved, source="the backup", replace=True)
@@ -93,11 +93,13 @@ def restore(config: ServerConfig, job: Job, *, failed_ms: int | None, replace: b
         with embedded_keeper.running(scratch) as dsn:  # this start upgrades an older major version
             # A restore to the end loses only the changes since the last upload. A restore to a time is treated like
             # that of a dump.
-            if job.wish.until_ms is None:
+            if job.options.until_ms is None:
                 waiting = asyncio.run(_hold_lost_tail(dsn, lost_until_ms))
             else:
                 waiting = asyncio.run(backup.mark_restored(dsn))
-            asyncio.run(lineage.record_restore(dsn, choice.history, choice.series, position=position, every=all_series))
+            asyncio.run(
+                lineage.record_restore(dsn, choice.history, choice.series, position=position, all_series=all_series)
+            )
             if missing_keys := replaying.prepare_matching_keys(job, choice, plan, scratch, dsn=dsn):
                 job.note(f"warning: {missing_keys}")
         with backup_file.open_backup(scratch / replaying.KEYS) as saved:
@@ -173,7 +175,7 @@ def _last_upload_of_other_histories(choice: RestoreSelection, all_series: Sequen
 def _downloads(folder: Path, choice: RestoreSelection, job: Job) -> Iterator[Path]:
     """Yield a download folder that survives a failure. Files of an earlier attempt stay only if they are usable."""
     folder.mkdir(mode=0o700, exist_ok=True)
-    wanted = {replaying.cached_file_name(chunk.name) for chunk in choice.series.pieces}
+    wanted = {replaying.cached_file_name(chunk.name) for chunk in choice.series.chunks}
     for path in folder.iterdir():
         if path.name not in wanted:
             path.unlink()
@@ -203,11 +205,11 @@ def verify(job: Job) -> VerificationResult:
     Call it in the main thread, outside an event loop.
     """
     all_series = replaying.catalog_of(job.target)
-    choice = select_restore(all_series, job.wish)
+    choice = select_restore(all_series, job.options)
     replayed_to = None
     asyncio.run(recorded_settings.read_and_warn(job.target, choice.history.tip.server, note=job.note))
     checked_series = (
-        choice.history.series if job.wish.history else [candidate for candidate in all_series if has_data(candidate)]
+        choice.history.series if job.options.history else [candidate for candidate in all_series if has_data(candidate)]
     )
     faults = asyncio.run(find_file_faults(job.target, checked_series, reads_all=True, note=job.note))
     # `identities` are the private keys that decrypt the backup.

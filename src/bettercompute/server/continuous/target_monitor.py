@@ -82,7 +82,7 @@ class TargetMonitor:
             fits = last.origin.began_ms >= enabled_ms
         return last.head if fits else Head()
 
-    async def look(self, target: Target, *, is_thorough: bool = False) -> list[Series]:
+    async def check_for_rivals(self, target: Target, *, is_thorough: bool = False) -> list[Series]:
         """Report whether another server has written to the target. Return the series that were found."""
         all_series = await self._head_reader.read(target, is_thorough=is_thorough)
         self._find_and_report_rivals(all_series)
@@ -99,13 +99,13 @@ class TargetMonitor:
             abandons = (await backup_lineage.read(connection)).abandons
         return not abandons.items() <= self.origin.abandons.items()
 
-    async def part(self, *, position: int) -> None:
+    async def record_fork(self, *, position: int) -> None:
         """Record that the database has the series only up to `position`: another process has continued it."""
         async with lineage.connected(self._dsn) as connection:
             await backup_lineage.record_contained_positions(connection, {self._series: position})
 
     def _own(self) -> Series:
-        return Series(name=self._series, pieces=(), head=None, origin=self.origin)
+        return Series(name=self._series, chunks=(), head=None, origin=self.origin)
 
     def _find_and_report_rivals(self, all_series: Sequence[Series]) -> list[Series]:
         own = self._own()

@@ -136,7 +136,7 @@ class SeriesWriter:
             await self._write(previous_head)
         except* ConcurrentWriterError:
             # Record that this database has the series only up to here.
-            await self._monitor.part(position=self._head.confirmed.end)
+            await self._monitor.record_fork(position=self._head.confirmed.end)
             raise Unavailable(f"another copy of this server has continued {self._series}") from None
 
     async def _write(self, previous_head: Head) -> None:
@@ -192,7 +192,7 @@ class SeriesWriter:
                 if await self._monitor.has_taken_over():
                     return
             with contextlib.suppress(BetterComputeError, OSError):  # the uploads and the checks report it
-                self._head.check_listing(await self._monitor.look(self._reader))
+                self._head.check_listing(await self._monitor.check_for_rivals(self._reader))
 
     def report(self, **changes: Any) -> None:
         """Change the status. If the disk is full it stays as it was, and `doctor` reports its age."""
@@ -342,7 +342,7 @@ class SeriesWriter:
         else:
             plan = series.plan(base)
             faults = [gap.sentence for gap in plan.gaps()]
-            async with contextlib.aclosing(fetch(self._reader, plan.pieces if reads_contents else ())) as fetched:
+            async with contextlib.aclosing(fetch(self._reader, plan.chunks if reads_contents else ())) as fetched:
                 async for fetched_chunk, _, state in fetched:
                     if state:  # missing or damaged; stop, as each further bad chunk could take a minute
                         faults.append(f"{fetched_chunk.name} is {state}")
@@ -356,7 +356,7 @@ class SeriesWriter:
             await write_origin(self._target, self._series, origin)
         history = History.of(replace(series, origin=origin), own)
         self.report(is_broken=False, latest_file_ms=max(chunk.at_ms for chunk in history.log))
-        await self._monitor.look(self._reader, is_thorough=True)
+        await self._monitor.check_for_rivals(self._reader, is_thorough=True)
         # Do not prune during a fork, because this database may be the wrong one. Nor while keys are lost, because only
         # the older files have them.
         has_pruned = False
@@ -369,7 +369,7 @@ class SeriesWriter:
             if history_faults:
                 self.report(fault=history_faults[-1], fault_ms=_now_ms())
         return True, sum(
-            len(own_series.pieces) + _PART_WEIGHT * len(own_series.of(ChunkKind.PART)) for own_series in own
+            len(own_series.chunks) + _PART_WEIGHT * len(own_series.of(ChunkKind.PART)) for own_series in own
         )
 
     async def _prune(self, history: History, own: Sequence[Series]) -> bool:

@@ -403,7 +403,7 @@ def _may_restart(migration: moves.Move) -> bool:
 
     The request must allow that, and each refusal must repeat an earlier one, so that a dry run has warned of it.
     """
-    return migration.data.may_restart and MigrationAttempts.of(migration.workflow.data).is_as_named
+    return migration.data.may_restart and MigrationAttempts.of(migration.workflow.data).repeats_earlier_refusals
 
 
 async def _next_host(queries: Queries, migration: moves.Move) -> tuple[Demand, str] | None:

@@ -142,10 +142,12 @@ async def apply_to_instances(asker: Asker, leases: Collection[Lease]) -> dict[st
     return failures
 
 
-async def show(queries: Queries, bindings: Sequence[Binding], *, is_spread: bool = True) -> list[BindingDetails]:
+async def show(
+    queries: Queries, bindings: Sequence[Binding], *, reports_outdated_specs: bool = True
+) -> list[BindingDetails]:
     """Return bindings with their networks and their instances.
 
-    Pass `is_spread=False` before `apply_to_instances` has run, so that outdated specs are not reported as problems.
+    Pass `reports_outdated_specs=False` before `apply_to_instances` has run: until then, outdated specs are expected.
     """
     all_networks = await pools.page(queries)
     holders = await _holders(queries, [binding.address for binding in bindings])
@@ -155,7 +157,7 @@ async def show(queries: Queries, bindings: Sequence[Binding], *, is_spread: bool
         problem = ""
         if holder is not None:
             problem = _wrong_host_warning(binding, holder)
-            if not problem and is_spread:
+            if not problem and reports_outdated_specs:
                 problem = _outdated_spec_warning(binding, holder)
         found.append(BindingDetails(binding, _network_of(binding.address, all_networks), holder, problem))
     return found

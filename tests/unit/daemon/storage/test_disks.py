@@ -88,7 +88,7 @@ async def test_a_holder_is_released_only_when_ceph_shows_no_watcher_or_it_is_fen
     agents = await agents_after(disk(1, holder(A)))
     agents.state.open("guest", IMAGE, address=A)
     assert (await agents.refusal(HANDOVER), agents.addresses_with_keys()) == ("still-open", [A])
-    agents.state.close("guest", tells=False)
+    agents.state.close("guest", notifies_ceph=False)
     assert await agents.refusal(HANDOVER) == "still-open"
     agents.pass_time(30)
     assert list(keys_of(await agents.run(HANDOVER))) == agents.addresses_with_keys() == [B]

@@ -100,11 +100,11 @@ class SimulatedPools:
                 if name.partition("/")[0] in allocation_ids:
                     client.renewed_ms = state.now_ms
 
-    def close(self, allocation_id: str, *, tells: bool = True) -> None:
-        """End a guest's connections. `tells=False` simulates a killed guest, which does not notify Ceph."""
+    def close(self, allocation_id: str, *, notifies_ceph: bool = True) -> None:
+        """End a guest's connections. `notifies_ceph=False` simulates a killed guest, which does not notify Ceph."""
         with self.ceph.now() as state:
             for client in _clients(state, f"{allocation_id}/"):
-                state.close(client, tells=tells)
+                state.close(client, notifies_ceph=notifies_ceph)
 
     # PoolDisks.
 
