@@ -192,9 +192,8 @@ def _request(arguments: Mapping[str, Any]) -> dict[str, Any]:
     a list, and as None for a price or the traffic.
     """
     request = drop_unset_fields({field: arguments[option] for option, field in _FIELDS.items()})
-    none_as_empty = options.parse_backup_plan  # it does nothing else, so it suits all these options
     names = ("selector", "gpu_model", "backup_plan", "optional_backup_plan", "pool")
-    request |= drop_unset_fields({name: none_as_empty(arguments[name]) for name in names})
+    request |= drop_unset_fields({name: options.none_as_empty(arguments[name]) for name in names})
     sites = [] if arguments["site"] == ["all"] else split_comma_values(arguments["site"])
     deny_out = [] if arguments["deny_out"] == ["none"] else split_comma_values(arguments["deny_out"])
     request |= drop_unset_fields({"sites": sites, "deny_out": deny_out})

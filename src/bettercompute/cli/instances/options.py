@@ -108,7 +108,7 @@ def split_comma_values(texts: Iterable[str] | None) -> list[str] | None:
     return [part.strip() for text in texts for part in text.split(",")] if texts else None
 
 
-def parse_backup_plan(text: str | None) -> str | None:
+def none_as_empty(text: str | None) -> str | None:
     """Turn the word `none` into the empty string, with which the API clears a field such as the backup plan."""
     return "" if text is not None and text.strip().lower() == "none" else text
 

@@ -35,7 +35,7 @@ SAVED_AS = {"proxmox:101": ["101", "101.0", "101,00", "0101"], "1042": ["1042.0"
 
 
 def test_every_option_of_a_vm_is_a_column():
-    names = {field.name for field in dataclasses.fields(ImportOptions)} - {"order"} | lists._ORDER.keys()
+    names = {field.name for field in dataclasses.fields(ImportOptions)} - {"create_fields"} | lists._ORDER.keys()
     assert names == lists._READERS.keys()
     shared = {"list_file", "dry_run", "finish", "back", "again", "wait", "why", "yes", "api", "json"}
     assert inspect.signature(import_vms).parameters.keys() == names | shared
@@ -52,8 +52,8 @@ def test_an_import_has_the_options_of_a_create():
 
 def test_a_cell_replaces_only_its_own_option_of_a_create():
     text = "source,Set License,set-bandwidth,SET_OS,backup\n101,none,1Gbit,,daily\n102,,,Windows,\n"
-    found = lists.read(text, defaults=ImportOptions(order={"licences": ["plesk"], "pool": "fast"}))
-    assert [row.choices.order for row in found.rows] == [
+    found = lists.read(text, defaults=ImportOptions(create_fields={"licences": ["plesk"], "pool": "fast"}))
+    assert [row.choices.create_fields for row in found.rows] == [
         {"licences": [], "pool": "fast", "bandwidth_bits_per_second": 10**9},
         {"licences": ["plesk"], "pool": "fast", "os": "windows"},
     ]

@@ -20,7 +20,7 @@ CONFIG = {
 
 
 def proxmox(changes=(), **options):
-    return proxmox_config.describe(CONFIG | dict(changes), ImportOptions(**options).disks)
+    return proxmox_config.describe(CONFIG | dict(changes), ImportOptions(**options).disk_choice)
 
 
 @pytest.mark.parametrize("options", [{"address": ["192.0.2.7"]}, {"address": ["2001:DB8::7"]}, {"public_nic": "NET1"}])
@@ -46,7 +46,7 @@ def test_a_network_that_is_named_like_a_nic_is_joined_as_in_0_4_0():
 def test_libvirts_nics_are_numbered_in_their_order():
     second = f"<interface type='bridge'><mac address='{PRIVATE}'/><address type='pci' slot='9'/></interface>"
     domain = libvirt_domain.parse(DOMAIN.replace("</devices>", f"{second}</devices>"))
-    vm = libvirt_domain.describe(domain, ImportOptions(join=["net1=backend=10.0.0.9"]).disks)
+    vm = libvirt_domain.describe(domain, ImportOptions(join=["net1=backend=10.0.0.9"]).disk_choice)
     [kept] = vm.hardware.devices.further_nics
     assert kept == KeptNic(model="rtl8139", address="09.0", network="backend", mac_address=PRIVATE)
     assert (vm.join, vm.losses) == (["backend=10.0.0.9"], {})

@@ -55,11 +55,11 @@ class ImportOptions:
     timeout: int | None = None
     new_tpm: bool = False
     timezone: str | None = None
-    order: Mapping[str, Any] = field(default_factory=dict)
+    create_fields: Mapping[str, Any] = field(default_factory=dict)
     """The other options of `instances create`, by their API field names. They go into the request unchanged."""
 
     @property
-    def disks(self) -> DiskChoice:
+    def disk_choice(self) -> DiskChoice:
         """Which disks and NICs are imported."""
         nics = NicChoice(public=(self.public_nic or "").lower(), join=self.join, addresses=self.address)
         return DiskChoice(

@@ -195,7 +195,7 @@ def import_vms(
         "labels": labels.title_and_label_fields(None, label).get("labels"),
     }
     choices = ImportOptions(
-        order=options.drop_unset_fields(create_options),
+        create_fields=options.drop_unset_fields(create_options),
         source=source or "",
         name=name,
         owner=owner,

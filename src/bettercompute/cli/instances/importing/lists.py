@@ -84,7 +84,7 @@ def _os(cell: str) -> str:
     return cell.lower()
 
 
-# The options of `instances create`, which go into `ImportOptions.order`: column -> (API field, parser of a cell).
+# The columns for `ImportOptions.create_fields`: column -> (API field, parser of a cell).
 _ORDER: Final[Mapping[str, tuple[str, Callable[[str], Any]]]] = {
     "licence": ("licences", lambda cell: options.parse_licences(_words(cell))),
     "pool": ("pool", str),
@@ -232,4 +232,6 @@ def _parse_row(row: spreadsheets.Row, fields: Sequence[str], defaults: ImportOpt
     create_options = options.drop_unset_fields(
         {api_field: values.pop(name, None) for name, (api_field, _) in _ORDER.items()}
     )
-    return ListedVm(row.line, replace(defaults, **values, order={**defaults.order, **create_options}), faults)
+    return ListedVm(
+        row.line, replace(defaults, **values, create_fields={**defaults.create_fields, **create_options}), faults
+    )

@@ -20,7 +20,7 @@ from bettercompute.cli.instances.importing import addresses, data_sizes, nics, s
 from bettercompute.cli.instances.importing.choices import ImportOptions
 from bettercompute.cli.instances.importing.records import ImportRecord
 from bettercompute.cli.instances.importing.source import Drive, Feature, Source, SourceVm, refuse_source
-from bettercompute.cli.instances.options import drop_unset_fields, parse_backup_plan
+from bettercompute.cli.instances.options import drop_unset_fields, none_as_empty
 from bettercompute.errors import Refused, Unavailable
 from bettercompute.protocol import messages
 from bettercompute.text.quantities import format_size
@@ -91,7 +91,7 @@ class Review:
 
     def examine_shutdown(self, record: ImportRecord, *, is_due: bool) -> None:
         """Record the obstacles to `--finish`: as refusals if the shutdown `is_due` now, otherwise as warnings."""
-        obstacles = self.source.obstacles(self.choices.disks, locked_by_us=record.is_locked)
+        obstacles = self.source.obstacles(self.choices.disk_choice, locked_by_us=record.is_locked)
         if is_due:
             self.refusals += obstacles
         else:
@@ -218,11 +218,11 @@ class Review:
                 "allow": list(choices.allow) or None,
                 "firewalls": list(choices.firewall) or None,
                 "join": list(vm.join) or None,
-                "backup_plan": choices.backup_plan and (parse_backup_plan(choices.backup_plan) or "none"),
+                "backup_plan": choices.backup_plan and (none_as_empty(choices.backup_plan) or "none"),
                 "reference": choices.reference,
                 "over_quota": choices.over_quota or None,
                 # The other options of `instances create`.
-                **choices.order,
+                **choices.create_fields,
                 "from_source": self._fields_from_source(),
             }
         )

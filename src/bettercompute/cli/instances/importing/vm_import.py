@@ -168,7 +168,7 @@ class VmImport:
     def _check_rollback(self) -> None:
         """Decide whether `--back` applies to this VM: set the result to `ready` or `unchanged`, or refuse."""
         source = parse_source(self._choices.source)
-        self._uuid = source.describe(self._choices.disks).hardware.uuid
+        self._uuid = source.describe(self._choices.disk_choice).hardware.uuid
         record = records.read(self._uuid)
         is_left_down = record.is_left_down(source)
         instance = None
@@ -203,7 +203,7 @@ class VmImport:
         """Return the instance that a rollback would delete, or refuse if it is that of another VM."""
         source = parse_source(self._choices.source)
         instance: Instance = self._client.get(path_of("instances", record.instance_id))
-        twins.check_may_roll_back(source, source.describe(self._choices.disks), record, instance)
+        twins.check_may_roll_back(source, source.describe(self._choices.disk_choice), record, instance)
         return instance
 
     def _roll_back(self, record: ImportRecord) -> None:
@@ -215,7 +215,7 @@ class VmImport:
             instance = self._fetch_own_instance(record)
             if self._leave_alone_if_in_service(record, instance):
                 return
-            vm = source.describe(self._choices.disks)
+            vm = source.describe(self._choices.disk_choice)
             way_back.check_no_successor(self._client, vm, record, instance)
             if instance["state"] not in {"deleting", "deleted"}:
                 way_back.check_source_has_disks(Review(source, vm, self._choices, record.backing_files))
@@ -233,7 +233,7 @@ class VmImport:
         """Review the source, and reserve or fetch its instance. Report all refusals together before failing."""
         choices, settings = self._choices, self._settings
         source = parse_source(choices.source)
-        vm = source.describe(choices.disks)
+        vm = source.describe(choices.disk_choice)
         self._uuid = vm.hardware.uuid
         record = records.read(self._uuid)
         self.is_down = (record.is_switching or record.shutdown_timed_out) and source.is_off()
@@ -460,7 +460,7 @@ class VmImport:
         self._record_rollback_commands(review, instance, record)
         with self._warning_on_error("the switch is not complete, and the same command goes on from here"):
             cutover.lock(source, record)
-            if source.describe(self._choices.disks).hardware != review.vm.hardware:
+            if source.describe(self._choices.disk_choice).hardware != review.vm.hardware:
                 raise conflict(Code.CHANGED_MEANWHILE, "its hardware has changed during the shutdown", "undo that")
             with contextlib.ExitStack() as stack:
                 disks = _open_disks(review, stack)
