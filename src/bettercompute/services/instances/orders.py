@@ -14,7 +14,7 @@ its customers begin with it.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, TypeVar
 
@@ -98,7 +98,7 @@ async def request(asker: Asker, transaction: Transaction, vm: Instance, fields: 
             await order_parts.terminate(asker, transaction, vm, RequestedState(**fields))
         return
     still_pending = await _uncontradicted(transaction, earlier.pending, fields)
-    is_resizing = any(name in earlier.pending for name in SIZE_FIELDS)
+    is_resizing = _has_pending_field(earlier, SIZE_FIELDS)
     unsold_bytes = (
         earlier.unsold_disk_bytes if is_resizing else await order_parts.unsold_disk_bytes(transaction, vm.entry)
     )
@@ -284,7 +284,7 @@ async def _advance(
     for part, names in PARTS.items():
         if must_release and part is order_parts.set_addresses:
             continue  # release addresses last, when it is known whether another part is blocked
-        if vm.state not in _GONE and any(name in data.pending for name in names):
+        if vm.state not in _GONE and _has_pending_field(data, names):
             if refused := await _attempt(part, caller, transaction, vm, data):
                 refusals[part] = refused
             vm = await instances.get(transaction, vm.instance_id) or vm
@@ -360,6 +360,10 @@ def _caller_of_part(caller: Asker, data: OrderData, part: Callable[..., Any]) ->
         return caller
     is_from_provider = None in prefixes
     return replace(caller, owner_prefix=None if is_from_provider else prefixes[0])
+
+
+def _has_pending_field(data: OrderData, names: Iterable[str]) -> bool:
+    return any(name in data.pending for name in names)
 
 
 def _shop_that_ordered(data: OrderData, name: str) -> str | None:
