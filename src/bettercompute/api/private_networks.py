@@ -2,6 +2,12 @@
 
 `once` runs a route's `work` at most once for each idempotency key. A *shape* is a response model, and a *member* is an
 instance in the network.
+
+A *range* is the CIDR of a subnet. In a request, `range` gives a network its first subnet, `add_range` adds another, and
+`subnet` selects by its CIDR the one whose name servers, allocation pools and gateway change.
+
+`owner_for` returns the owner of a new network, and `owner_named` the owner among whose networks a name is looked up
+(None: any). Both refuse a customer that names another owner.
 """
 
 from __future__ import annotations
@@ -54,7 +60,7 @@ async def list_private_networks(
     complete: Annotated[bool, Query(description="Refuse while a restored database lacks one that is in use.")] = False,
 ) -> Page[PrivateNetworkShape]:
     """List private networks, the oldest first."""
-    # None: the caller may not see that owner.
+    # Narrow what the caller may see to the requested owner. None: the caller may not see that owner.
     if (scope := narrowed(caller, owner)) is None:
         return Page(items=[], next=None)
     if complete:

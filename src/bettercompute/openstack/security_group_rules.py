@@ -2,6 +2,9 @@
 
 Each change is one call to our native API that names only the rules to add or remove, not the group's whole list. One
 stored rule may cover both IP versions. Neutron shows it as two rules, which are each other's *twins*.
+
+A `Rule` is one of Neutron's rules. Its `key` is its id, and its `text` is the rule in our syntax, for one IP version.
+Its `stored` is the text of the native rule that it comes from, which twins share.
 """
 
 from __future__ import annotations
@@ -114,5 +117,7 @@ async def _find_group_with_rule(cloud: Cloud, key: str) -> tuple[FirewallShape, 
 
 
 def _native_rule(rule: Rule) -> Json:
-    spelling = rule.traffic.model_dump_json(exclude_none=True)
-    return {"rule": rule.text, "description": rule.description, "annotation": spelling}
+    """Return a rule as our native API takes it."""
+    # A client must read back its fields as it wrote them, so keep them in the native rule's free-text `annotation`.
+    fields_as_sent = rule.traffic.model_dump_json(exclude_none=True)
+    return {"rule": rule.text, "description": rule.description, "annotation": fields_as_sent}

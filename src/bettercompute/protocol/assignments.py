@@ -1,4 +1,4 @@
-"""The names that both sides derive from a device assignment. See docs/gpus/gpu-nodes.md."""
+"""The names that the control plane and a node derive from a device assignment. See docs/gpus/gpu-nodes.md."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ __all__ = ["BINDINGS", "KUBERNETES", "OTHER_CLUSTER", "WHOLE_NODE", "cdi_name", 
 WHOLE_NODE: Final = "node"
 KUBERNETES: Final = "kubernetes"
 BINDINGS: Final = ("", WHOLE_NODE, KUBERNETES)
+"""What a booking can get of a node: only the booked GPUs (empty), the whole server, or all GPUs for Kubernetes pods."""
 OTHER_CLUSTER: Final = "other-cluster"
-"""The reason against a node whose cluster has run pods for another customer."""
+"""The reason why a node cannot take a Kubernetes booking: its cluster has run pods for another customer."""
 
 
 def slice_of(allocation_id: str) -> str:

@@ -76,7 +76,7 @@ async def remove_billed_period(transaction: Transaction, resource_id: str, *, si
     await transaction.execute("lost_time.cut_out", resource_id=resource_id, since_ms=since_ms, until_ms=until_ms)
 
 
-async def backdate_backup(transaction: Transaction, image: str) -> None:
+async def bill_backup_from_creation(transaction: Transaction, image: str) -> None:
     """Bill an instance's backup from the time of its creation, after a database restore had lost its record."""
     await transaction.execute("lost_time.backdate_backup", image=image)
 

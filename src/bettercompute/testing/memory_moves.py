@@ -1,7 +1,7 @@
 """Live migrations between hosts in memory. Like those hosts, they run on virtual time.
 
 The link is the connection between the two hosts of a migration. `Ends` holds their addresses on it, and `entry` is an
-instance's spec. A port is an interface through which bcd reaches the host; see `Moving` for the contracts.
+instance's spec. The classes implement the protocols of daemon/instances/migration/ports.py.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _Serve: TypeAlias = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Await
 
 
 class MemoryLink:
-    """The port `Link` of several hosts."""
+    """A `Link` that several hosts share, in place of the WireGuard tunnels between them."""
 
     def __init__(self) -> None:
         self.cuts = 0
@@ -38,7 +38,7 @@ class MemoryLink:
         self._serving: set[asyncio.Future[None]] = set()
 
     def ports_of(self, host: MemoryHost) -> Moving:
-        """Return all that a host on this link needs for live migrations."""
+        """Return the interfaces (not TCP ports) through which bcd runs live migrations on a host."""
         migration = MemoryMigration(host, self)
         return Moving(
             link=self,
@@ -50,7 +50,7 @@ class MemoryLink:
 
     @contextlib.asynccontextmanager
     async def to_peer(self, move: messages.LiveMove) -> AsyncIterator[None]:  # noqa: ARG002 - nothing is set up
-        """Do nothing."""
+        """Do nothing. A real link keeps the tunnel to the other host open within the block."""
         yield
 
     async def listen(self, ends: Ends, port: int, serve: _Serve) -> asyncio.Server:
@@ -59,7 +59,7 @@ class MemoryLink:
         return cast("asyncio.Server", server)
 
     async def dial(self, ends: Ends, port: int) -> Streams:
-        """Connect."""
+        """Connect to the other host's listener on a TCP port."""
         server = self._servers.get((ends.peer, port))
         if self.cuts or server is None or server.is_closed:
             raise ConnectionRefusedError
@@ -71,14 +71,16 @@ class MemoryLink:
         return client_reader, _Writer.towards(server_reader, self)
 
     async def admit(self, ends: Ends, port: int, user: User) -> None:
-        """Do nothing, because these hosts have no users."""
+        """Do nothing. A real link lets `user` connect to this TCP port, but these hosts have no users."""
 
     async def watch(self, ends: Ends) -> None:  # noqa: ARG002 - a copy has no connections of its own
-        """Wait for ever."""
+        """Wait for ever. A real link raises when a connection of the copy stalls."""
         await asyncio.Event().wait()
 
 
 class _Server:
+    """A stand-in for `asyncio.Server`."""
+
     def __init__(self, serve: _Serve) -> None:
         self.serve = serve
         self.context = contextvars.copy_context()
@@ -119,14 +121,14 @@ class _Writer:
 
 
 class MemoryMigration:
-    """The ports `Migration` and `MigrationDisks` of one host. The host's injected faults and delays apply."""
+    """The `Migration` and `MigrationDisks` of one host. `runtime_call` applies its injected faults and delays."""
 
     def __init__(self, host: MemoryHost, link: MemoryLink) -> None:
         self._host = host
         self._link = link
 
     async def offer(self, plan: Plan) -> messages.GuestHardware:
-        """Return no hardware."""
+        """On the source: begin the migration. The guest's hardware is empty, because all guests are alike."""
         await self._host.runtime_call("offer", plan.entry.allocation_id)
         return messages.GuestHardware()
 
@@ -140,13 +142,13 @@ class MemoryMigration:
         return messages.MigrationTarget()
 
     async def user_of(self, allocation_id: str) -> User:  # noqa: ARG002 - these hosts have no users
-        """Return root."""
+        """Return root as the user that connects to the target's disks."""
         return User(user_id=0, group_id=0)
 
     async def send(
         self,
         plan: Plan,
-        target: messages.MigrationTarget,  # noqa: ARG002 - there is only one port
+        target: messages.MigrationTarget,  # noqa: ARG002 - no TCP port is needed for the copy
         ends: Ends,
         progress: Callable[[int], None],
     ) -> None:
@@ -169,16 +171,16 @@ class MemoryMigration:
             target_host.contents[target_key] = dict(self._host.contents[key])
 
     async def paused_ms(self, allocation_id: str) -> int:
-        """Return 0."""
+        """Return 0 as the time for which the guest was paused during `send`."""
         await self._host.runtime_call("paused_ms", allocation_id)
         return 0
 
     def may_be_frozen(self, plan: Plan) -> bool:  # noqa: ARG002 - no guest has an agent
-        """Return False."""
+        """Return False, because no guest agent can have frozen the guest's file systems."""
         return False
 
     async def finish(self, plan: Plan, hardware: messages.GuestHardware | None = None) -> None:  # noqa: ARG002 - no agent
-        """Fail unless the guest is there."""
+        """On the target: fail unless the guest has arrived."""
         key = plan.entry.allocation_id
         await self._host.runtime_call("finish", key)
         guest = self._host.guests.get(key)
@@ -187,10 +189,10 @@ class MemoryMigration:
             raise InstanceFailed("migration-failed", "the guest has not arrived")
 
     def hang_up(self, allocation_id: str) -> None:
-        """Do nothing: the worker must not rely on libvirt to end a guest."""
+        """Do nothing. A real host closes the copy's connections. The worker must not rely on that to end a guest."""
 
     async def end(self, allocation_id: str, ends: Ends) -> None:  # noqa: ARG002 - no copy outlives `send`
-        """Do nothing, which may still fail or take time."""
+        """Only apply the injected faults and delays. A real host aborts a copy that is under way."""
         await self._host.runtime_call("end", allocation_id)
 
     async def resume(self, allocation_id: str) -> None:
@@ -206,12 +208,12 @@ class MemoryMigration:
         return self._host.attached(entry)
 
     async def seed_of(self, entry: messages.InstanceSpec) -> bytes:  # noqa: ARG002 - as in `make_empty`
-        """Return nothing."""
+        """Return an empty content for cloud-init's disk."""
         return b""
 
 
 class MemoryMigrationNetwork:
-    """Creates the tap device for an incoming guest."""
+    """The `MigrationNetwork` of one host. It only creates the tap device for an incoming guest."""
 
     def __init__(self, host: MemoryHost) -> None:
         self._host = host
@@ -221,8 +223,8 @@ class MemoryMigrationNetwork:
         return await self._host.attach(entry)
 
     async def take_over(self, entry: messages.InstanceSpec, connections: Sequence[messages.TrackedConnection]) -> None:
-        """Do nothing."""
+        """Do nothing. A real host routes the guest's addresses here, and restores its conntrack entries."""
 
     async def connections(self, entry: messages.InstanceSpec) -> list[messages.TrackedConnection]:  # noqa: ARG002 - guests open none
-        """Return none."""
+        """Return no conntrack entries for the target to restore."""
         return []

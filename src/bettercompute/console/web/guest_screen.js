@@ -38,6 +38,11 @@ pageEvents.addEventListener("change", () =>
 // The next key is for the guest, not for the button that was pressed.
 pageEvents.addEventListener("acted", () => setTimeout(() => openScreen?.focus()));
 
+/** One instance's screen, from the first drawing of its view until that view leaves the page.
+ *
+ * When the element from `view` is mounted, `#open` loads noVNC and draws the page again. Each drawing calls `follow`,
+ * which connects once for each start of the guest. After a disconnect, it waits for the next start or for `retry`.
+ * `close` is final. Some handlers below are written as `() => [a(), b()]`, only to run several statements in order. */
 export class GuestScreen {
   /** @type {HTMLElement | null} */ place = null;
   /** Why there is no screen, as a sentence. */
@@ -83,6 +88,7 @@ export class GuestScreen {
   follow(instance) {
     const { state, state_since, node_id, host_away_since, isos } = instance;
     const start = `${state_since} ${node_id} ${host_away_since}`;
+    // Skip a screen that is connected already, has no noVNC (yet), or is closed.
     if (this.#viewer || !this.#ViewerClass) return;
     if (state !== "running") {
       this.endMessage = `The ${wording.noun} is ${state}. The screen appears when it runs.`;
@@ -104,6 +110,7 @@ export class GuestScreen {
   }
 
   close() {
+    // There is no flag for a closed screen: without noVNC's class, `follow` never connects again.
     this.#ViewerClass = undefined;
     this.#viewer?.disconnect();
   }
@@ -121,6 +128,7 @@ export class GuestScreen {
     }, { capture: true });
     const address = new URL("terminal/novnc/core/rfb.js", import.meta.url).href;
     const Viewer = await import(address).then((module) => module.default, () => null);
+    // A screen that was closed while noVNC loaded must stay closed.
     if (openScreen === this) this.#ViewerClass = Viewer;
     if (!Viewer) this.endMessage = wording.notInstalled("screen", `vnc ${this.id}`);
     draw();

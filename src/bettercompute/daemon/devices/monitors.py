@@ -48,9 +48,9 @@ class Monitors:
 
     def __init__(self, ports: Ports, *, settings: Callable[[], DevicesSettings]) -> None:
         self.paused: list[str] = []
-        """The units that must be started again."""
+        """The units that must be started again. When bcd starts, part.py loads them from the document `PAUSED`."""
         self.must_rest: Callable[[str], bool] = lambda _: False
-        """Returns whether a guest needs a unit to stay stopped."""
+        """Returns whether a guest needs a unit to stay stopped. part.py sets it to `lending.must_rest`."""
         self._ports = ports
         self._settings = settings
         self._resets = 0
@@ -90,7 +90,9 @@ class Monitors:
         """Start the units that this or an earlier bcd has stopped, unless a reset or a guest needs them stopped."""
         async with self._pausing:
             due = [name for name in self.paused if not self.must_rest(name)]
-            if self._resets:  # during a reset, only Fabric Manager may start
+            # A monitor would block a reset in progress. Fabric Manager does not, and without it the GPUs behind
+            # NVSwitches cannot be reset one by one. It is in `paused` if it was stopped for a guest.
+            if self._resets:
                 due = [name for name in due if name == FABRIC_MANAGER]
             if not due:
                 return

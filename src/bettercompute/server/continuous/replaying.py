@@ -114,14 +114,16 @@ def prepare_matching_keys(job: Job, choice: RestoreSelection, plan: RestorePlan,
     [planned_keys] = plan.keys
     # `keys.lost` names the key files that the server had found missing or damaged.
     needs = asyncio.run(_needs_of(dsn, files=keys.lost))
+    # Start from one snapshot of the key folder. Each faulty file in it is taken from the first fallback that fixes it.
     chosen = keys.folder
-    fallbacks = _earlier_folders(job, choice, plan, scratch)
+    fallbacks = _earlier_key_snapshots(job, choice, plan, scratch)
     if job.options.until_ms is not None and job.options.until_ms < planned_keys.at_ms:
         # The plan's keys were saved after the restore time, so the previous snapshot of the key folder may fit better.
-        before, after = next(fallbacks, None), chosen
-        if before:
-            chosen = key_files.choose_best_snapshot(before, after, needs)
-            fallbacks = itertools.chain([before, after], fallbacks)
+        previous = next(fallbacks, None)
+        if previous:
+            chosen = key_files.choose_best_snapshot(previous, keys.folder, needs)
+            # Either snapshot may have lost, so both become fallbacks, ahead of the older ones.
+            fallbacks = itertools.chain([previous, keys.folder], fallbacks)
     faulty = key_validation.find_faulty_files(chosen, needs)
     files = key_files.replace_faulty_files(chosen, fallbacks, needs)
     still_faulty = key_validation.find_faulty_files(files, needs)
@@ -139,13 +141,19 @@ async def _needs_of(dsn: str, *, files: Sequence[str]) -> KeyRequirements:
         return await KeyRequirements.of(connection, files=files)
 
 
-def _earlier_folders(job: Job, choice: RestoreSelection, plan: RestorePlan, scratch: Path) -> Iterator[Files]:
+def _earlier_key_snapshots(job: Job, choice: RestoreSelection, plan: RestorePlan, scratch: Path) -> Iterator[Files]:
     """Yield the history's snapshots of the key folder that precede the plan's snapshot, the latest first."""
     [planned_keys] = plan.keys
     history = choice.history
-    log = history.log[: history.log.index(plan.log[-1])] if plan.log[-1] in history.log else []
+    last_chunk = plan.log[-1]
+    # A series without log of its own ends on an inherited chunk, which the history lacks if the series that wrote it is
+    # gone. Then no snapshot is known to precede the plan's, and the caller reports faulty files instead of fixing them.
+    if last_chunk not in history.log:
+        return
+    earlier_log = history.log[: history.log.index(last_chunk)]
     # In a `LOG` or `KEYS` chunk, (series, number) identifies a version of the key files.
-    used_versions = dict.fromkeys((chunk.series, chunk.number) for chunk in log if not chunk.shares_keys(planned_keys))
+    with_other_keys = (chunk for chunk in earlier_log if not chunk.shares_keys(planned_keys))
+    used_versions = dict.fromkeys((chunk.series, chunk.number) for chunk in with_other_keys)
     chunk_by_version = {
         (chunk.series, chunk.number): chunk for series in history.series for chunk in series.of(ChunkKind.KEYS)
     }
@@ -166,17 +174,25 @@ def _saved_keys(job: Job, chunk: Chunk, scratch: Path) -> KeyFiles | None:
 
 
 def _incomplete_backup_error(choice: RestoreSelection, faults: Sequence[Fault]) -> BetterComputeError:
-    history = choice.history
-    earlier = history.series[: history.series.index(choice.series)]
-    # Suggest the latest time that can still be restored: in this series, or else the end of an earlier series.
-    # `history.own` leaves out the chunks that a series has inherited, or that are not part of this history.
-    earlier_ms = [log[-1].at_ms - 1 for series in earlier if series.bases and (log := history.own(series, series.log))]
-    intact_ms = max(fault.intact_until_ms for fault in faults)
-    intact_ms = intact_ms or max((at_ms for at_ms in earlier_ms if at_ms < choice.plans[-1].base.at_ms), default=0)
+    """Return the refusal, with the latest time that can still be restored from this series or an earlier one."""
+    intact_ms = max(fault.intact_until_ms for fault in faults) or _end_of_earlier_series_ms(choice)
     return refuse(
         Reason.CONFLICT,
         f"{faults[0].sentence}, so nothing was restored: put it back, or {_suggest_alternative(intact_ms)}",
     )
+
+
+def _end_of_earlier_series_ms(choice: RestoreSelection) -> int:
+    """Return the latest end of an earlier series that needs none of the plans' base backups. 0: there is none."""
+    history = choice.history
+    earlier = history.series[: history.series.index(choice.series)]
+    # `history.own` leaves out the chunks that a series has inherited, or that are not part of this history.
+    logs = [history.own(series, series.log) for series in earlier if series.bases]
+    ends_ms = [log[-1].at_ms - 1 for log in logs if log]  # a chunk covers only the commits before its `at_ms`
+    # Every plan has failed. The last plan has the oldest base backup, which may be inherited from an earlier series.
+    # A restore to a later time of that series would start from the same base backup.
+    oldest_failed_base_ms = choice.plans[-1].base.at_ms
+    return max((end_ms for end_ms in ends_ms if end_ms < oldest_failed_base_ms), default=0)
 
 
 def _suggest_alternative(intact_ms: int) -> str:

@@ -166,15 +166,18 @@ class _Page:
         if known is not None and known.result and not known.doomed and known.store == self.client.store.name:
             return
         name = self.client.store.manifest_name(backup_id)
-        is_gone = known is not None and (known.doomed or known.store != self.client.store.name)
-        content = None if is_gone else await self.client.read(name, bytes_max=backup_manifests.BYTES_MAX)
+        # A backup that is being deleted, or that the database has in other storage, counts as missing here.
+        counts_as_missing = known is not None and (known.doomed or known.store != self.client.store.name)
+        content = None if counts_as_missing else await self.client.read(name, bytes_max=backup_manifests.BYTES_MAX)
         if content is None or depth > backup_chains.INCREMENTS_MAX:
             raise _skipped("a backup that it needs is gone" if depth else "it has just been deleted")
         stored = backup_manifests.read(content)
         manifest = self._verified(stored, backup_id)
         if manifest.incremental:
             await self._adopt(manifest.order.parent_id, depth=depth + 1)
-        self.findings.adopted.append(await database.retrying(partial(self._write, stored=stored, manifest=manifest)))
+        self.findings.adopted.append(
+            await database.retrying(partial(self._store_backup_and_image, stored=stored, manifest=manifest))
+        )
 
     def _verified(self, stored: Stored, backup_id: str) -> messages.BackupManifest:
         """Return the manifest, or refuse one that is unsigned, another backup's, or has invalid values."""
@@ -208,7 +211,9 @@ class _Page:
         licences.check_names(order.licences)
         return manifest
 
-    async def _write(self, transaction: Transaction, *, stored: Stored, manifest: messages.BackupManifest) -> str:
+    async def _store_backup_and_image(
+        self, transaction: Transaction, *, stored: Stored, manifest: messages.BackupManifest
+    ) -> str:
         """Store the backup's row and its image, and return the image's name. A taken name gets a number."""
         # Copy the order, so that the signed manifest stays unchanged.
         order = messages.BackupOrder.FromString(manifest.order.SerializeToString())
@@ -223,16 +228,18 @@ class _Page:
             await self._store_chain_key(transaction, stored, manifest)
         await backups.set_result(transaction, manifest, result=stored.result, signature=stored.signature)
         result = messages.InstanceSnapshotResult.FromString(stored.result)
-        copies = copying.streamed(manifest, sha256=result.sha256.hex())
+        # List the backup as an image, which has the URL, size and hash of each disk.
+        disk_copies = copying.streamed(manifest, sha256=result.sha256.hex())
         manual_creator = printable(order.by_customer.asked_by) or self.asked_by
         created_by = ACTOR_PREFIX + order.plan if order.plan else manual_creator
-        image_named = partial(chains.image_of, copies=copies, order=order, created_by=created_by)
+        image_named = partial(chains.image_of, copies=disk_copies, order=order, created_by=created_by)
         name = order.image
         numbers = count(2)
         while not await images.insert(transaction, _with_title_and_labels(image_named(name), order)):
             name = f"{order.image[:56]}-{next(numbers)}"
         await images.backdate(transaction, name, created_at_ms=order.asked_at_ms)
-        await lost_time.backdate_backup(transaction, name)
+        await lost_time.bill_backup_from_creation(transaction, name)
+        # Link the backup to the image, so that it is kept as long as the image exists.
         if not await backups.give_to_image(transaction, order.backup_id, image=name):
             raise _skipped("it is being deleted")
         return name
@@ -264,8 +271,8 @@ def _with_title_and_labels(image: images.NewImage, order: messages.BackupOrder) 
     by_customer = order.by_customer
     labels = {key: value for key, _, value in (label.partition("=") for label in by_customer.labels)}
     checked = TitleAndLabels(title=by_customer.title, labels=labels)
-    # The database may also have lost the customer's token that made the backup. Without these labels, the image would
-    # then be mistaken for a backup that the provider made.
+    # The database may also have lost the customer's token that made the backup. Without `HIDDEN_KEY`, the OpenStack API
+    # would then hide the image as a backup that the provider made. `RESCANNED_KEY` warns that later tags are lost.
     marks = {HIDDEN_KEY: "false", RESCANNED_KEY: "true"} if by_customer.title else {}
     return replace(image, title=checked.title, labels=marks | labels, origin_name=printable(by_customer.origin_name))
 

@@ -7,8 +7,10 @@ docs/internals/fleet-design.md, "How a secret reaches a node".
 
 A request's `ref` is the *reference* that names the secret. It is *bound* if the node's spec or command contains it. A
 request for an instance has an `allocation_id`, which identifies that instance's stay on the host. A request for a
-command has the command's id in `step_id`, and its batch's id in `workflow_id`. `SecretStore` holds secrets; any other
-*store* is backup storage.
+command has the command's id in `step_id`, and its batch's id in `workflow_id`.
+
+`SecretStore` holds the secrets. Any other *store* is backup storage: the *configured* one of `[instances] store_url`,
+or one that was *added* through the API. The package `bettercompute.store` is the database.
 """
 
 from __future__ import annotations
@@ -61,7 +63,7 @@ from bettercompute.store import trust as stored_trust
 from bettercompute.store.database import Database
 from bettercompute.store.signing import Signing
 from bettercompute.vms.backups import backup_chains
-from bettercompute.vms.backups import backup_store as stores
+from bettercompute.vms.backups import backup_store as backup_storage
 from bettercompute.vms.images import image_copies
 
 log = structlog.get_logger("bettercompute.secrets")
@@ -81,17 +83,17 @@ class SecretBroker:
         environment: Mapping[str, str],
         signing: Callable[[], Signing],
         allowed_references: Sequence[str] = (),
-        backup_store: stores.Store | None = None,
+        backup_store: backup_storage.Store | None = None,
         discovery_string: Callable[[], Awaitable[str]] | None = None,
     ) -> None:
         """`signing` is called for each answer: a process that sends no secret needs no worker key."""
         self._signing = signing
         self._allowed_references = allowed_references
         self._database = database
-        self._store = store
+        self._secrets = store
         self._vault = vault
         self._environment = environment
-        self._backup_store = backup_store
+        self._configured_storage = backup_store
         self._discovery_string = discovery_string
 
     async def answer(self, request: messages.SecretRequest, node_id: str) -> messages.SecretResponse:
@@ -114,14 +116,14 @@ class SecretBroker:
 
     async def store_authorization(self) -> bytes:
         """Return the header `Authorization` for the backup store. Empty: it needs none. Raises `NoSecret`."""
-        if self._backup_store is None or not (text := self._backup_store.authorization):
+        if self._configured_storage is None or not (text := self._configured_storage.authorization):
             return b""
-        header = stores.header_of(await self._value(parse_reference(text)))
+        header = backup_storage.header_of(await self._value(parse_reference(text)))
         if header is None:
             raise NoSecret(SecretError.UNAVAILABLE, f"{text} must be one line: USER:PASSWORD, or `Bearer TOKEN`")
         return header
 
-    async def store_login(self, store: stores.Store) -> bytes:
+    async def store_login(self, store: backup_storage.Store) -> bytes:
         """Return the value of a store's secret. Empty: it has none. Raises `NoSecret`."""
         return await self._value(parse_reference(store.authorization)) if store.authorization else b""
 
@@ -133,22 +135,22 @@ class SecretBroker:
             )
         except Refused as refused:
             raise NoSecret(SecretError.NOT_BOUND, f"the node did not sign this request: {refused.message}") from refused
-        if request.ref == stores.AUTHORIZATION_REF:
-            await self._check_needs_store(request, node_id=node_id, now_ms=now_ms)
+        if request.ref == backup_storage.AUTHORIZATION_REF:
+            await self._check_needs_storage_login(request, node_id=node_id, now_ms=now_ms)
             return await self.store_authorization()
         if request.ref.startswith(BACKUP_PREFIX):
             return (await self._backup_access(request, node_id=node_id, now_ms=now_ms)).SerializeToString()
         if request.ref.startswith(pool_keys.REFERENCE_PREFIX):
-            return await pool_keys.decrypt_disk_key(self._database, self._store, request, node_id=node_id)
+            return await pool_keys.decrypt_disk_key(self._database, self._secrets, request, node_id=node_id)
         if request.ref.startswith(pool_probes.REFERENCE_PREFIX):
-            return await pool_keys.decrypt_probe_key(self._database, self._store, request.ref, node_id=node_id)
+            return await pool_keys.decrypt_probe_key(self._database, self._secrets, request.ref, node_id=node_id)
         if request.step_id == DISCOVERY_STEP:
             return await self._join_string(request, node_id=node_id, now_ms=now_ms)
         reference = await self._entitled_reference(request, node_id=node_id, now_ms=now_ms)
         try:
             # A spec or a command may have named the secret before it became the login of backup storage.
-            check_not_of_store([request.ref], self._backup_store)
-            await check_no_login_of_store(self._database, [request.ref])
+            check_not_of_store([request.ref], self._configured_storage)
+            await check_no_login_of_store(self._database, [request.ref])  # every added storage
         except Refused as refused:
             raise NoSecret(SecretError.ACCESS_DENIED, refused.message) from refused
         return await self._value(reference)
@@ -156,27 +158,36 @@ class SecretBroker:
     async def _backup_access(
         self, request: messages.SecretRequest, *, node_id: str, now_ms: int
     ) -> messages.BackupAccess:
-        async def signer_of(name: str) -> tuple[stores.Store, Signer]:
-            if (store := await added_stores.named(self._database, name, configured=self._backup_store)) is None:
+        """Return the URLs or keys for files in backup storage, if the host may have them.
+
+        A host may read the images of one of its instances, read the backups that such an instance is made from, or
+        verify or write the backup that a running command names.
+        """
+
+        async def signer_of(name: str) -> tuple[backup_storage.Store, Signer]:
+            if (store := await added_stores.named(self._database, name, configured=self._configured_storage)) is None:
                 raise NoSecret(SecretError.NOT_FOUND, "this process has no `[instances] store_url`")
-            if store.authorization and not store.is_signed:  # the host gets the password itself
+            # Without signed URLs (`is_signed`) the host gets the password itself, so it must be allowed that secret.
+            if store.authorization and not store.is_signed:
                 await self._check_access(store.authorization, node_id=node_id, allowed=[store.authorization])
             return store, Signer(store, await self.store_login(store), now_ms=now_ms)
 
-        answers = BackupSecrets(self._database, keys=self._store, signer_of=signer_of)
+        answers = BackupSecrets(self._database, keys=self._secrets, signer_of=signer_of)
         if request.ref.startswith(IMAGE_PREFIX):
-            # A host can report any spec, but the hash of a private image cannot be guessed.
+            # An instance's image. A host can report any spec, but the hash of a private image cannot be guessed.
             wanted = await self._images_in_spec(request, node_id=node_id, now_ms=now_ms)
             return await answers.for_image(request.ref, [image_copies.hash_from_url(image.url) for image in wanted])
         if request.allocation_id:
+            # An instance's backup. The controller copies specs that a host reports into the database, so a spec alone
+            # proves nothing. The host must also be recorded among the backup's readers.
             urls = await self._backups_in_spec(request, node_id=node_id, now_ms=now_ms)
-            # The controller copies specs that a host reports into the database, so a spec alone proves nothing. The
-            # host must also be recorded among the backup's readers.
             found = await backups.get_many(self._database, sorted({backup_chains.id_in(url) for url in urls}))
             readable_ids = [backup_id for backup_id, backup in found.items() if node_id in backup.readers]
             return await answers.for_reader(request.ref, readable_ids)
-        # The command must name the backup storage's login, rather than the requested reference.
-        _, payload = await self._check_command(request, node_id=node_id, now_ms=now_ms, ref=stores.AUTHORIZATION_REF)
+        # A command's backup. The command must name the backup storage's login, rather than the requested reference.
+        _, payload = await self._check_command(
+            request, node_id=node_id, now_ms=now_ms, ref=backup_storage.AUTHORIZATION_REF
+        )
         if isinstance(payload, messages.InstanceVerifyPayload):
             return await answers.for_reader(request.ref, [payload.backup_id], verifies=True)
         if isinstance(payload, messages.InstanceSnapshotPayload):
@@ -187,7 +198,7 @@ class SecretBroker:
         """Return the URLs of the backups that the request's allocation is made from."""
         named = await self._images_in_spec(request, node_id=node_id, now_ms=now_ms)
         # An image that needs the backup storage's login is a backup or a template.
-        return [image.url for image in named if image.authorization_ref == stores.AUTHORIZATION_REF]
+        return [image.url for image in named if image.authorization_ref == backup_storage.AUTHORIZATION_REF]
 
     async def _images_in_spec(
         self, request: messages.SecretRequest, *, node_id: str, now_ms: int
@@ -199,7 +210,7 @@ class SecretBroker:
             # An instance spec that an operator wrote by hand has no `changed_at_ms`.
             and spec.changed_at_ms > 0
             and spec.state != messages.INSTANCE_STATE_DELETED
-            for image in stores.images_of(spec)
+            for image in backup_storage.images_of(spec)
         ]
 
     async def _join_string(self, request: messages.SecretRequest, *, node_id: str, now_ms: int) -> bytes:
@@ -242,7 +253,7 @@ class SecretBroker:
             await self._check_access(request.ref, node_id=node_id, allowed=[request.ref])
         return parse_reference(request.ref)
 
-    async def _check_needs_store(self, request: messages.SecretRequest, *, node_id: str, now_ms: int) -> None:
+    async def _check_needs_storage_login(self, request: messages.SecretRequest, *, node_id: str, now_ms: int) -> None:
         """Refuse unless the host is to upload or download a file that the control plane has put into the store.
 
         The controller copies specs that a host reports into the database, so a spec alone proves nothing. Knowing the
@@ -253,10 +264,10 @@ class SecretBroker:
         else:
             _, payload = await self._check_command(request, node_id=node_id, now_ms=now_ms)
             urls = [payload.url] if isinstance(payload, messages.InstanceSnapshotPayload) else []
-        store = self._backup_store
+        store = self._configured_storage
         if store is None or not all(map(store.holds, urls)):
             raise NoSecret(SecretError.NOT_BOUND, "an address is not in the `[instances] store_url` of this process")
-        if not await store_files.known(self._database, [stores.file_of(url) for url in urls]):
+        if not await store_files.known(self._database, [backup_storage.file_of(url) for url in urls]):
             raise NoSecret(
                 SecretError.NOT_BOUND, "the host has no file to upload to the backup storage, or to download"
             )
@@ -337,9 +348,9 @@ class SecretBroker:
                 raise NoSecret(SecretError.NOT_FOUND, f"the environment of this API process has no {reference.name}")
             return text.encode(errors="surrogateescape")
         if reference.name.startswith(one_use.PREFIX):
-            value = await one_use.take(self._database, self._store, name=reference.name)
+            value = await one_use.take(self._database, self._secrets, name=reference.name)
         else:
-            value = await self._store.value(self._database, name=reference.name)
+            value = await self._secrets.value(self._database, name=reference.name)
         if value is None:
             raise NoSecret(SecretError.NOT_FOUND, f"there is no secret {reference.name}")
         return value

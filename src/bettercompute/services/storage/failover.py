@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
+from typing import Final
 
 from bettercompute.capacity import placement
 from bettercompute.capacity.placement import NO_PORTS, Demand, Destination
@@ -39,6 +40,9 @@ from bettercompute.workflows import fence
 from bettercompute.workflows.fence import FenceData, RestartBlocker, Stage
 
 __all__: list[str] = []
+
+# The reason of a wait that ends by itself, and so is not shown as a `RestartBlocker`.
+_NO_BLOCKER: Final = ""
 
 
 async def list_pooled_vms(queries: Queries, node_id: str) -> list[Instance]:
@@ -117,7 +121,7 @@ async def restart(context: ServiceContext, transaction: Transaction, *, instance
         updated = replace(updated, brakes={**data.brakes, instance_id: wait.reason})
         # With these two brakes, the VM may be running.
         if wait.reason not in (RestartBlocker.HELD_ELSEWHERE, RestartBlocker.RESTORED):
-            await _show_as_down(context, transaction, instance)
+            await _show_as_starting(context, transaction, instance)
     else:
         [moved] = await instances.get_many(transaction, [instance_id])
         waiting = {key: why for key, why in data.waiting.items() if key != instance_id}
@@ -137,15 +141,20 @@ async def finish_deletion(context: ServiceContext, transaction: Transaction, *, 
     now_ms = await controller_runs.now_ms(transaction)
     if not await _may_finish_deletion(transaction, locked, now_ms=now_ms):
         return
-    # The host must still clean up, so its allocation passes to a hidden copy, and the VM ends on a placeholder.
+    # A VM ends only when its host reports the deletion, so we make up that report. It must not free the real
+    # allocation, which the host has yet to clean up. So first register a placeholder allocation, without the VM's
+    # pinned CPUs, GPUs and disks.
     placeholder = messages.InstanceSpec(allocation_id=context.world.ids.uuid7())
-    await room.adopt(transaction, locked.node_id, handover.housed(locked.entry, like=placeholder))
+    spec_on_placeholder = handover.housed(locked.entry, like=placeholder)
+    await room.adopt(transaction, locked.node_id, spec_on_placeholder)
+    # Move the VM to the placeholder, and report it as deleted there.
     spec = handover.later(locked.entry, now_ms=now_ms, state=messages.INSTANCE_STATE_DELETED)
     spec.allocation_id = placeholder.allocation_id
-    ended = Learned(entry=spec, reported=messages.INSTANCE_STATE_DELETED)
+    made_up_report = Learned(entry=spec, reported=messages.INSTANCE_STATE_DELETED)
     await editing.store_reported_instances(
-        context, transaction, [ended], node_id=locked.node_id, before={instance_id: locked}, by=ACTOR
+        context, transaction, [made_up_report], node_id=locked.node_id, before={instance_id: locked}, by=ACTOR
     )
+    # The real allocation passes to a hidden copy, which the host deletes when it returns.
     await relocation.discard_old_allocation(context, transaction, locked, now_ms=now_ms, created_by=ACTOR)
 
 
@@ -184,6 +193,7 @@ async def attach_again(context: ServiceContext, transaction: Transaction, node_i
             await disks.attach(context, transaction, spec, node_id=node_id)
         # `attach` has changed the spec only if it has requested new keys.
         if spec.pool != instance.entry.pool:
+            # The VM needs its keys now, so skip the guards that would refuse a change, such as a running workflow.
             caller = editing.make_system_caller(context, ACTOR, overrules=guards.CANNOT_WAIT)
             await editing.write(caller, transaction, spec, before=instance)
             if should_run(instance) and (await disks.find(transaction, spec.pool.name)).failover:
@@ -228,7 +238,7 @@ async def _restart(context: ServiceContext, transaction: Transaction, instance: 
     await relocation.adapt_spec_to_new_host(transaction, spec, hardware.machine_uuid(locked.entry), node_id=target)
     await image_urls.refresh_urls(transaction, spec, None)
     if not all(disk.filled for disk in spec.pool.disks):  # the new host copies the image in
-        # Let the target read the image, provided that the source was allowed to.
+        # If the image is a backup, add the target to its readers, provided that the source is one of them.
         await chains.admit_like(transaction, spec.image, node_id=target, like=source)
     await contests.flag_new_contested_addresses(transaction, spec, node_id=target)
     caller = editing.make_system_caller(context, ACTOR, overrules=guards.RELOCATION)
@@ -264,7 +274,7 @@ async def _why_guest_may_keep_its_addresses(
     if fence.needs_time_to_isolate_guests(
         data, now_ms=now_ms, offline_since_ms=instance.host_away_since_ms, isolates=isolates
     ):
-        return Wait("", f"{source} gets a minute or two to take it off the network")
+        return Wait(_NO_BLOCKER, f"{source} gets a minute or two to take it off the network")
     return None
 
 
@@ -319,7 +329,7 @@ async def _fenced_pools(queries: Queries, node_id: str) -> set[str]:
     return {open_fence.pool for open_fence in found if open_fence.state is Stage.FENCED}
 
 
-async def _show_as_down(context: ServiceContext, transaction: Transaction, instance: Instance) -> None:
+async def _show_as_starting(context: ServiceContext, transaction: Transaction, instance: Instance) -> None:
     """Set a VM's state to `starting`, because its host is offline and cannot report that the guest lost its disks.
 
     The caller has locked the host.
@@ -332,9 +342,10 @@ async def _show_as_down(context: ServiceContext, transaction: Transaction, insta
         return
     message = "its host is fenced, and it waits for another: see `better-compute pools fences`"
     now_ms = await controller_runs.now_ms(transaction)
-    down = Learned(entry=instance.entry, reason=HOST_FENCED, message=message, since_ms=now_ms)
+    # Make up a report of the host that has no state. A VM that should run and has no reported state is `starting`.
+    made_up_report = Learned(entry=instance.entry, reason=HOST_FENCED, message=message, since_ms=now_ms)
     await editing.store_reported_instances(
-        context, transaction, [down], node_id=instance.node_id, before={instance_id: instance}, by=ACTOR
+        context, transaction, [made_up_report], node_id=instance.node_id, before={instance_id: instance}, by=ACTOR
     )
 
 

@@ -28,7 +28,7 @@ __all__: list[str] = []
 async def take_step(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> str | None:
     """Adopt the page of records that has arrived, and request the next.
 
-    Return None when the scan has finished. Otherwise return the current problem, which is empty if there is none.
+    Return None if the scan has finished, an empty text if it goes on normally, or else the problem that delays it.
     """
     pool = await disks.find(transaction, name)
     if not pool.unscanned:
@@ -41,7 +41,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, name: str
     if command_id:
         outcome = await agents.outcome(transaction, command_id, messages.StorageStatusResult)
         if not outcome.ended and not outcome.is_stranded:
-            return ""
+            return ""  # the agent is still working on the page
         page, agent = outcome.result, outcome.node_id
         if page is None:
             problem = outcome.problem if outcome.ended else f"{agent} has not answered"
@@ -87,13 +87,15 @@ async def adopt_page(transaction: Transaction, pool: str, page: messages.Storage
 async def _finish_replacements(transaction: Transaction, pool: str) -> None:
     """Finish interrupted disk replacements, so that each volume has exactly one disk.
 
-    Restoring a backup replaces a volume's disk, and the agents learn of the old and the new disk separately.
+    Restoring a backup into a volume deletes its old disk, and gives the volume's name to a new disk. The agents record
+    these two changes separately, so the scan may have adopted only one of them.
     """
     for disk_ids in await stored.half_replaced(transaction, pool):
         old, new = await pool_disks.lock(transaction, disk_ids)
-        if new.volume_name:  # both disks are the volume
+        # The new disk has the name, but the old one is not deleted: the volume has two disks.
+        if new.volume_name:
             await disks.mark_deleted(transaction, [old.disk_id])
-        # Neither is: the old disk is deleted, and the new one has not got the volume's name yet.
+        # The old disk is deleted, but the new one lacks the name: the volume has no disk.
         elif await _is_listed_as_volume(transaction, new) and await stored.get(transaction, new.volume_id) is None:
             await pool_disks.change(transaction, [new.disk_id], volume_name=old.volume_name)
         await volume_bills.sync_ledger(transaction, new.volume_id)
@@ -111,7 +113,9 @@ async def _adopt(transaction: Transaction, pool: str, record: messages.StorageDi
     """Overwrite a disk's row with its record if the record has changed, and correct the bills of its volume."""
     known = await pool_disks.get(transaction, record.disk_id)
     if known is not None and known.volume_name and (known.instance_id or known.signed_serial != record.serial):
-        await stored.prevent_image_copy(transaction, known.disk_id)  # a guest may have booted from it since the backup
+        # The restored row may say that the volume still awaits its image, although a guest has written to it since the
+        # database's backup. The next instance would then copy the image over that data.
+        await stored.prevent_image_copy(transaction, known.disk_id)
     if known is not None and known.signed_serial == record.serial:
         # The agents' record has not changed since the backup, so a pending change in the row is still valid.
         return

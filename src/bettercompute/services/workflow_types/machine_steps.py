@@ -4,7 +4,8 @@ Progress, commands, tokens and leases commit together under the rollout's lock.
 
 A *lease* tells a site agent to serve the ramdisk to a machine that boots from the network. The *terms* are the settings
 that all machines of the rollout share. A rollout is `restored` if it came back with a restore of the database, so that
-its stored progress may be out of date. A workflow is *void* if it was superseded or its machine was removed.
+its stored progress may be out of date. A site agent is `restored` if it has leases that the database has lost in such
+a restore. A workflow is *void* if it was superseded or its machine was removed.
 
 A machine's *system* is what runs on it: its ramdisk or its installed node, whichever has connected last.
 """
@@ -29,6 +30,7 @@ from bettercompute.metal.step_types import (
     End,
     Findings,
     GoTo,
+    Order,
     Seen,
     Step,
     System,
@@ -81,7 +83,10 @@ async def take(
     paused: bool = False,
     verdict: Verdict = None,
 ) -> StepsTaken:
-    """Take a step for each running machine of a locked rollout. While dispatch is `paused`, only cancel."""
+    """Take a step for each running machine of a locked rollout. While dispatch is `paused`, only cancel.
+
+    `verdict` says whether the rollout may go on, must wait or is to be cancelled. Only `Cancel` has an effect here.
+    """
     running = await machine_workflows.running(transaction, rollout_id=rollout.rollout_id)
     # A machine that waits to boot may be hours from its wipe. So, unlike a node's running command, it is stopped both
     # by a cancelled rollout and by a `Cancel` verdict.
@@ -127,6 +132,7 @@ async def cancel_machine(context: ServiceContext, *, name: str, asked_by: str) -
 async def cancel_work(context: ServiceContext, transaction: Transaction, *, name: str, asked_by: str) -> None:
     """Do what `cancel_machine` does, in the caller's transaction."""
     latest = (await machine_workflows.latest(transaction, names=[name])).get(name)
+    # `lock_waiting` waits for the rollout's lock, whatever state the rollout is in.
     rollout = None if latest is None else await rollouts.lock_waiting(transaction, rollout_id=latest.rollout_id)
     workflow_id, state = "", ""
     if rollout is not None:
@@ -198,28 +204,17 @@ async def _take(
         order = terms.order(workflow)
         report = reports.get(workflow.agent_id)
         boot_inventory = await _inventory_of_boot(transaction, machine)
-        findings = None
-        if boot_inventory is not None:
-            findings = _findings(await machines.get(transaction, name=workflow.name), boot_inventory, order.action)
-        is_agent_restored = report is not None and agents[workflow.agent_id].restored
-        seen = Seen(
-            now_ms=rollout.now_ms,
-            agent=None if report is None else report.about(workflow.workflow_id),
-            system=_system(machine),
-            command=_command(machine),
-            findings=findings,
-            # Why the image would not boot on this machine, if that is known.
-            misfit=await misfit(transaction, machine),
-            joined=machine.joined,
-            root_on_array=await _root_on_array(transaction, workflow.name) if order.mirror and machine.joined else None,
-            old_node_connected=machine.old_node_connected,
-            rented=machine.rented,
+        seen = await _observe(
+            transaction,
+            machine,
+            order,
+            report=report,
+            boot_inventory=boot_inventory,
+            is_agent_restored=report is not None and agents[workflow.agent_id].restored,
             has_instances=workflow.target.node_id in nodes_with_instances,
             cancellation=cancellation,
-            void=_why_void(machine, restored=is_agent_restored),
+            now_ms=rollout.now_ms,
         )
-        if order.action is WorkflowType.CHECK:
-            seen = await _with_checks(transaction, machine, seen)
         decision = _end_restored(seen) if rollout.restored else steps.next_step(order, machine.progress, seen)
         if isinstance(decision, Wait):
             due |= decision.due
@@ -257,14 +252,50 @@ async def _take(
     return StepsTaken(changed=bool(changes or ended), due=due)
 
 
+async def _observe(
+    transaction: Transaction,
+    machine: RunningMachine,
+    order: Order,
+    *,
+    report: AgentReport | None,
+    boot_inventory: messages.NodeInventory | None,
+    is_agent_restored: bool,
+    has_instances: bool,
+    cancellation: str,
+    now_ms: int,
+) -> Seen:
+    """Return the facts from which `metal.steps` decides a machine's next step."""
+    workflow = machine.workflow
+    findings = None
+    if boot_inventory is not None:
+        findings = _findings(await machines.get(transaction, name=workflow.name), boot_inventory, order.action)
+    seen = Seen(
+        now_ms=now_ms,
+        agent=None if report is None else report.about(workflow.workflow_id),
+        system=_system(machine),
+        command=_command(machine),
+        findings=findings,
+        # Why the image would not boot on this machine, if that is known.
+        misfit=await misfit(transaction, machine),
+        joined=machine.joined,
+        root_on_array=await _root_on_array(transaction, workflow.name) if order.mirror and machine.joined else None,
+        old_node_connected=machine.old_node_connected,
+        rented=machine.rented,
+        has_instances=has_instances,
+        cancellation=cancellation,
+        void=_why_void(machine, restored=is_agent_restored),
+    )
+    return await _with_checks(transaction, machine, seen) if order.action is WorkflowType.CHECK else seen
+
+
 async def _with_checks(queries: Queries, machine: RunningMachine, seen: Seen) -> Seen:
-    """Add what only a check observes: the verdict on the console during that step, or else the earlier results."""
+    """Add what only a check observes: the result of the console test during that step, or else the earlier results."""
     workflow = machine.workflow
     if machine.progress.step is Step.CONSOLE:
-        verdict = await checking.console_verdict(
+        console_result = await checking.console_verdict(
             queries, command_id=machine.console_id, workflow_id=workflow.workflow_id
         )
-        return replace(seen, console=verdict)
+        return replace(seen, console=console_result)
     return replace(seen, earlier_checks=await machines.list_effective_checks(queries, name=workflow.name))
 
 

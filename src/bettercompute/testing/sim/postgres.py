@@ -5,7 +5,8 @@ takes no virtual time, so transactions run one after another, in the order of th
 Latency is added before BEGIN and after COMMIT. A fault can close a connection before or after the COMMIT: then the
 client does not know the outcome. `compute_now()` returns the virtual time. See docs/internals/testing.md, "Simulator".
 
-A *link* is a simulated connection.
+A repeated query is answered from a cache, without PostgreSQL, until a trigger reports a write to one of its tables: see
+query_cache.py. A *link* is a simulated connection.
 """
 
 from __future__ import annotations
@@ -138,7 +139,7 @@ class SimulatedServer:
         self.statements = 0
         self.transactions = 0
         self.on_commit: Callable[[str, list[Notification]], None] = lambda _client, _notifications: None
-        """Called after every transaction with its client and its notifications."""
+        """Called after every transaction, even one that was rolled back, with its client and its notifications."""
         self._clock = clock
         self._open_link: ClientConnection | None = None
         """The connection whose transaction is open."""
@@ -156,11 +157,12 @@ class SimulatedServer:
         # By channel, and then by connection number: the connection and its callback for a payload.
         self._listeners: dict[str, dict[int, tuple[ClientConnection, Callable[[str], None]]]] = {}
         self._last_link_number = 0
-        self._cache = QueryCache(frozenset(), frozenset())  # `_watch_tables` replaces it
+        self._cache = QueryCache(frozenset(), frozenset())  # `_set_up_database` replaces it
         self._connection = ServerConnection(dsn, channels=channels, on_written=self._written)
-        self._watch_tables()
+        self._set_up_database()
 
-    def _watch_tables(self) -> None:
+    def _set_up_database(self) -> None:
+        """Install the virtual clock, a fixed HMAC key, and the triggers that report writes. Then make the cache."""
         call = self._connection.call
         call(lambda connection: connection.script(_CLOCK))
         # The migrations make this HMAC key random, but a run must depend only on its seed.
@@ -192,7 +194,7 @@ class SimulatedServer:
         """Change rows from outside the simulated system, as a normal transaction. This takes no virtual time."""
         self._prepare(SIMULATOR)
         rows: list[Row] = self._connection.call(lambda connection: connection.query(sql, *arguments))
-        self._committed(SIMULATOR)
+        self._after_transaction(SIMULATOR)
         return rows
 
     def script(self, sql: str) -> None:
@@ -276,7 +278,7 @@ class SimulatedServer:
             self._connection.call(lambda connection: connection.script("COMMIT" if commit else "ROLLBACK"))
         if commit:
             self._cache_results()
-        self._committed(link.client)
+        self._after_transaction(link.client)
 
     def run(self, link: ClientConnection, sql: str, arguments: Sequence[Any]) -> list[Row]:
         """Run one statement, in the open transaction of this connection or in one of its own."""
@@ -302,7 +304,7 @@ class SimulatedServer:
             self._results.append((sql, arguments, rows))
             self._cache_results()
         if not in_transaction:
-            self._committed(link.client)
+            self._after_transaction(link.client)
         return rows
 
     def _start_tracking_changes(self) -> None:
@@ -333,7 +335,8 @@ class SimulatedServer:
         self._read_only = read_only
         return f"SET default_transaction_read_only = {'on' if read_only else 'off'};"
 
-    def _committed(self, client: str) -> None:
+    def _after_transaction(self, client: str) -> None:
+        """Count a transaction and deliver its notifications. One that was rolled back has none."""
         self.transactions += 1
         notifications = self._connection.heard()
         for notification in notifications:

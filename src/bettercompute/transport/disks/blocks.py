@@ -1,4 +1,9 @@
-"""A disk as numbered blocks, for an event loop. Threads read and write, so the loop never waits for the disk."""
+"""A disk as numbered blocks, for an event loop. Threads read and write, so the loop never waits for the disk.
+
+Both ends of a disk import use it. The host sends an *offer* for each block, which is the hash of what it has, and the
+command line answers with the blocks that differ. The *window* is how many blocks the offers may be ahead of the
+answers. A *stretch* is a range of blocks that is searched for holes at once. No batch crosses the end of a stretch.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +27,8 @@ __all__: list[str] = []
 
 BATCH_BLOCKS: Final = 4
 """How many blocks are read, hashed or written at once."""
-# The longest that a batch can be, holes included. Each end may hold one back, and the window must have room for both.
+# With its holes, a batch can span a whole stretch. Each end may hold one batch back while it waits for the other end,
+# so the window must span two stretches, or both could wait for ever. Four leave a margin.
 _STRETCH_BLOCKS: Final = WINDOW_BLOCKS // 4
 _THREADS: Final = BATCH_BLOCKS + 2
 _ZERO_BLOCK: Final = bytes(BLOCK_BYTES)
@@ -74,7 +80,7 @@ class Blocks:
         return numbers
 
     async def digests(self, runs: Iterable[BlockRun], *, key: bytes = b"") -> dict[int, bytes]:
-        """Return the hash of each block that has data, by its number: its SHA-256, or with a key that of its GMAC."""
+        """Return the hash of each block that has data, by its number: its SHA-256, or with a key its `_gmac`."""
         blocks = {run.blocks.start: run.data for run in runs if run.data is not None}
         if key:  # 15 times as fast, so a thread would cost more than it saves
             return {number: _gmac(key, number, data) for number, data in blocks.items()}
@@ -143,9 +149,13 @@ async def open_blocks(opening: AbstractAsyncContextManager[Device]) -> AsyncIter
 
 
 def _gmac(key: bytes, number: int, data: bytearray) -> bytes:
-    """Whoever knows the key can make two blocks with one GMAC, so a key never leaves its tunnel.
+    """Return the SHA-256 of a block's AES-GMAC tag. The block's number is the nonce.
 
-    GMAC is linear. Without the SHA-256, a client that may only write a disk could solve many offers for its content.
+    Anybody who knows the key can make two blocks with the same tag, so only the two ends of one tunnel know it.
+
+    The SHA-256 hides the tag from a client that may write the disk but not read it. That client knows each tunnel's
+    key, so a bare tag would give it one linear equation in the block's content. By opening many tunnels, it could
+    collect enough equations to compute that content.
     """
     return hashlib.sha256(AESGCM(key).encrypt(number.to_bytes(12), b"", data)).digest()
 

@@ -30,9 +30,11 @@ async def probe_import_source_addresses(card: Card, routing: Routing) -> set[Add
 
     Raises `InstanceFailed` if this host could not route that VM's addresses.
     """
-    # A probe is (IP address, interface). Take those that a start would make (`check_reachable`), and one on each uplink
-    # on which this host would answer for the VM. A holder is the MAC address that answers.
-    on_uplinks = ((address, routing.interfaces[name]) for address, name in claims.proxies_of(card, routing))
-    probes = list({*claims.check_reachable(card, routing), *on_uplinks})
-    holders = await asyncio.gather(*(neighbours.holder_of(*probe, routers=routing.routers) for probe in probes))
-    return {address for (address, _), holder in zip(probes, holders, strict=True) if holder}
+    # Each public address, with the name of each uplink on which this host would answer ARP or NDP for the VM.
+    addresses_and_uplinks = claims.proxies_of(card, routing)
+    # A probe is (IP address, interface). The check also returns the probes that precede every start of this VM.
+    probes_before_vm_start = claims.check_reachable(card, routing)
+    probes_on_uplinks = [(address, routing.interfaces[name]) for address, name in addresses_and_uplinks]
+    probes = list({*probes_before_vm_start, *probes_on_uplinks})
+    answering_macs = await asyncio.gather(*(neighbours.holder_of(*probe, routers=routing.routers) for probe in probes))
+    return {address for (address, _), mac in zip(probes, answering_macs, strict=True) if mac}

@@ -3,7 +3,8 @@
 The operator must run them, because our nftables table cannot accept a packet that another table drops.
 
 The probe (probe.py) sends test packets through the host's forward path. A `Way` is one tested address and direction,
-and a `Drop` says in which chain its packet was lost. `STAND_IN` is a dummy guest, `BRIDGE` the probe's stand-in for a
+and a `Drop` says where its packet was lost. A drop's `chain` is the step of the packet's trace that names the table and
+chain, or None if the packet was lost outside nftables. `STAND_IN` is a dummy guest, `BRIDGE` the probe's stand-in for a
 private network, and `FAR` has an address of each IP version that stands for the internet.
 """
 
@@ -47,7 +48,8 @@ async def find_obstacle(versions: Collection[int]) -> str:
     uplinks = (await read_routing(uplink="", ipv6=6 in versions)).uplinks
     ways = [way for version in versions for way in await ways_of(STAND_IN, version, uplinks[version])]
     async with tracing():
-        return await explain([drop for drop in await find_drops(ways) if drop.chain])
+        drops_in_nftables = [drop for drop in await find_drops(ways) if drop.chain]
+        return await explain(drops_in_nftables)
 
 
 async def explain(drops: Sequence[Drop]) -> str:

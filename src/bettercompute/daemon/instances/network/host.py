@@ -3,8 +3,12 @@
 Each method compares the kernel with the specs and makes what is missing, so a daemon that was killed between two
 steps needs no memory of them. Rules are loaded before forwarding is enabled or a tap is made, and removed last.
 
-A *repair* is one such comparison for all guests. A tap is *held* while a guest's process has it open. *Ordered* and
-*contested* addresses are explained in extras.py.
+A *repair* is one such comparison for all guests. It has three levels, each of which calls the next: `_repair` also
+fixes routes, proxies and DHCP, `_update_rules` computes the rules and the kernel's settings, and `_load_rules` loads
+the computed rules if the kernel lacks them.
+
+A tap is *held* while a guest's process has it open. An address is *contested* while its previous host may still answer
+for it.
 
 A `Card` is a guest's NIC. Its `is_elsewhere` means that the guest's addresses still belong to another host, as during
 an incoming live migration. Its `private_side` is set if the guest has only private NICs. A *proxy* is an address
@@ -137,14 +141,16 @@ class HostNetwork:
         self._upstream_macs = UpstreamMacs()
         # The requested NICs by tap. None until the first `apply`: guests may run whose specs are not known yet.
         self._requested: dict[str, Card] | None = None
-        # The same NICs without the features that the host withholds.
-        self._cards: dict[str, Card] | None = None
+        # The same NICs without the features that the host withholds. Rules and routes are made from these.
+        self._granted: dict[str, Card] | None = None
+        # The floating addresses that were just assigned to a guest here, which are taken without a probe.
         self._newly_assigned: set[Prefix] = set()
         # By tap: why a guest lacks a feature.
         self._troubles: dict[str, InstanceFailed] = {}
         # An earlier daemon may have left a dnsmasq running.
         self._may_have_dnsmasq = True
-        self._applied = False
+        # False while `apply` runs and after it has failed, so that the next call tries the same NICs again.
+        self._is_applied = False
         self._ruleset: nftables.Ruleset | None = None
         self._ruleset_inputs: tuple[dict[str, Card] | None, nftables.Surroundings] | None = None
         # Set once there is something for `watch` to maintain.
@@ -161,29 +167,32 @@ class HostNetwork:
                 self._has_work_to_watch.set()
                 with _as_failure():
                     await self._null_routes.enforce()
-            if nics == self._requested and self._applied:
+            if nics == self._requested and self._is_applied:
                 return
-            before = self._requested
-            self._requested, self._applied = nics, False
-            self._newly_assigned |= newly_assigned_floating_ips(before, nics)
-            old_and_new = (*(self._cards or {}).values(), *nics.values())
+            previous_nics = self._requested
+            self._requested = nics
+            self._is_applied = False
+            self._newly_assigned |= newly_assigned_floating_ips(previous_nics, nics)
+            old_and_new = (*(self._granted or {}).values(), *nics.values())
             needs_repair = self.nat.has_addresses or any(map(_needs_repair, old_and_new))
-            moved = _pooled_taps_with_moved_addresses(entries, nics, before=before or {})
+            taps_with_moved_addresses = _pooled_taps_with_moved_addresses(entries, nics, before=previous_nics or {})
             with _as_failure():
                 # A guest whose addresses now belong to another host must stop sending from them.
-                if cut_off := [tap for tap in moved if nics[tap].is_elsewhere and tap in tap_counters()]:
+                cut_off = [tap for tap in taps_with_moved_addresses if nics[tap].is_elsewhere and tap in tap_counters()]
+                if cut_off:
                     await run_ip(f"link set {tap} down" for tap in cut_off)
                 # `in_use`: the host may still have settings, rules or devices that we made.
                 if nics or self._kernel.in_use():
                     self._has_work_to_watch.set()
-                is_first_apply = before is None
-                if needs_repair or moved or (is_first_apply and self._kernel.in_use()):
+                is_first_apply = previous_nics is None
+                if needs_repair or taps_with_moved_addresses or (is_first_apply and self._kernel.in_use()):
                     await self._repair()
                 else:
-                    self._cards, self._troubles = nics, {}
+                    # No NIC has a feature that the host could withhold, so only the rules change.
+                    self._granted, self._troubles = nics, {}
                     if nics or self._kernel.in_use():
-                        await self._enforce(await self._read_routing())
-            self._applied = True
+                        await self._update_rules(await self._read_routing())
+            self._is_applied = True
 
     def trouble_of(self, allocation_id: str) -> InstanceFailed | None:
         """Return why a guest lacks a floating address, a published port, DHCP or new connections."""
@@ -262,7 +271,7 @@ class HostNetwork:
             async with self._lock:
                 routing = await self._read_routing()
                 claims.check_reachable(nic, routing)
-                await self._enforce(routing)
+                await self._update_rules(routing)
                 await self._add_tap(replace(nic, queues=queues), routing)
                 await run_ip([f"link set {nic.tap} up"])
         return Tap(name=nic.tap, mac_address=nic.mac_address, queues=queues)
@@ -274,12 +283,12 @@ class HostNetwork:
         tap = card_of(entry).tap
         with _as_failure():
             async with self._lock:
-                requested, cards = self._requested or {}, self._cards or {}
+                requested, cards = self._requested or {}, self._granted or {}
                 if tap not in requested or tap not in cards or tap not in tap_counters():
                     return
                 nic = replace(cards[tap], is_elsewhere=False)
                 self._requested = requested | {tap: replace(requested[tap], is_elsewhere=False)}
-                self._cards = cards | {tap: nic}
+                self._granted = cards | {tap: nic}
                 routing = await self._read_routing()
                 await run_blocking(lambda: netlink.track_connections(connections, nic.public_prefixes, nic.translation))
                 await self._bind_mac_addresses(routing)
@@ -335,18 +344,18 @@ class HostNetwork:
 
     async def forwarding_blocked(self) -> str:
         """Return a sentence with the fix if a firewall or a route loses guests' packets, or else an empty text."""
-        if not self._cards:
+        if not self._granted:
             return ""
         async with self._lock:
             await self._repair()
             routing = await self._read_routing()
             held = self._probeable_taps(routing)
-            running = [nic for nic in self._cards.values() if nic.tap in held and not nic.is_elsewhere]
+            running = [nic for nic in self._granted.values() if nic.tap in held and not nic.is_elsewhere]
             if problem := self._upstream_macs.problem or await self._describe_wrong_route(running, routing):
                 return problem
             has_tracking_changed = await self._probe_untracked(routing)
             if has_tracking_changed:
-                await self._enforce(routing)
+                await self._update_rules(routing)
             drops = await self._find_drops(routing)
             # The probe uses a running guest's tap. If that guest has stopped meanwhile, no firewall is to blame for
             # the lost packet, so probe again.
@@ -362,7 +371,9 @@ class HostNetwork:
         # Without the rules guests reach everything, so reloading them does not wait for the routes to be read.
         async with asyncio.TaskGroup() as tasks:
             table = nftables.TABLE.encode()
-            tasks.create_task(self._repair_on_changes(self._reload, netlink.changes_of_rules, table, _RULES_PAUSE_S))
+            tasks.create_task(
+                self._repair_on_changes(self._reload_all_rules, netlink.changes_of_rules, table, _RULES_PAUSE_S)
+            )
             tasks.create_task(self._repair_on_changes(self._repair, netlink.changes_of_routing, b"", _ROUTING_PAUSE_S))
             tasks.create_task(self._announcements.run())
             tasks.create_task(self._ndp_proxy.run())
@@ -403,10 +414,12 @@ class HostNetwork:
     def _probeable_taps(self, routing: Routing) -> set[str]:
         """Return the taps that the probe can use. The kernel hands no packet to one that no guest holds."""
         held = {name for name, interface in routing.interfaces.items() if interface.carrier}
-        return held - {tap for tap, nic in (self._cards or {}).items() if self._null_routes.affects(nic)}
+        return held - {tap for tap, nic in (self._granted or {}).items() if self._null_routes.affects(nic)}
 
     async def _find_drops(self, routing: Routing) -> list[probe.Drop]:
-        ways = await probe.choose_probe_paths((self._cards or {}).values(), routing, held=self._probeable_taps(routing))
+        ways = await probe.choose_probe_paths(
+            (self._granted or {}).values(), routing, held=self._probeable_taps(routing)
+        )
         has_bridges = any(name.startswith(BRIDGE_PREFIX) for name in routing.interfaces)
         if not (ways or has_bridges):
             return []
@@ -418,7 +431,7 @@ class HostNetwork:
 
     async def _probe_untracked(self, routing: Routing) -> bool:
         """Test whether the host's other firewalls pass packets without conntrack. Return whether that has changed."""
-        nics = filter(may_be_untracked, (self._cards or {}).values())
+        nics = filter(may_be_untracked, (self._granted or {}).values())
         ways = await probe.choose_probe_paths(nics, routing, held=self._probeable_taps(routing))
         if not (public := [way for way in ways if not way.is_behind_nat]):
             return False
@@ -428,15 +441,16 @@ class HostNetwork:
         return was_required != self._tracking.is_required
 
     async def _connect(self, nic: Card) -> None:
-        if nic.tap not in (self._cards or {}):
+        if nic.tap not in (self._granted or {}):
             raise InstanceFailed("invalid-network", "the host has no rules for the instance: start it again")
         routing = await self._read_routing()
-        await self._enforce(routing)
+        await self._update_rules(routing)
         # Another guest with the same address may have passed its probe at the same time.
         claims.check_routes(nic, routing)
         await self._add_tap(nic, routing)
         if nic.upstream_macs:
-            await self._enforce(await self._read_routing())
+            # Only a NIC whose tap exists gets its upstream MAC addresses bound, so the call above has skipped this one.
+            await self._update_rules(await self._read_routing())
         await run_ip(self._wiring(nic, routing))
         await self._null_routes.enforce()
         await self._answer_for(claims.proxies_of(nic, routing), routing)
@@ -450,7 +464,7 @@ class HostNetwork:
 
         Call this before the host begins to send from an address, and again when it has stopped.
         """
-        nics = (self._cards or {}).values()
+        nics = (self._granted or {}).values()
         running = [nic for nic in nics if nic.tap in routing.interfaces and not nic.is_elsewhere]
         # `nat.holder` is a dummy NIC with the host's shared NAT addresses.
         changed = await self._upstream_macs.follow([*running, self.nat.holder], routing)
@@ -474,7 +488,7 @@ class HostNetwork:
             raise InstanceFailed("network-failed", "the host has no tap for the private NIC: see `doctor`")
         kernel_settings.isolate(nic.peer)
         await run_ip([f"link set {nic.peer} up"])
-        await self._gateways.follow((self._cards or {}).values(), (await self._read_routing()).interfaces)
+        await self._gateways.follow((self._granted or {}).values(), (await self._read_routing()).interfaces)
 
     async def _remove(self, name: str, *, even_if_held: bool, held_tap: str = "") -> None:
         """Delete the device `name` with its routes, proxies and connections.
@@ -499,11 +513,11 @@ class HostNetwork:
             await run_ip([*(proxy_command("delete", *proxy) for proxy in answered), f"link delete {name}"])
             await self._counters.end(name)
             remaining = {other: interface for other, interface in routing.interfaces.items() if other != name}
-            await self._gateways.follow((self._cards or {}).values(), remaining)
+            await self._gateways.follow((self._granted or {}).values(), remaining)
             await run_blocking(lambda: netlink.forget_connections(prefixes))
             # Remove the rules if no guest is left, and unbind the guest's upstream MAC addresses.
-            if self._cards == {} or self._upstream_macs.indexes:
-                await self._enforce(await self._read_routing())
+            if self._granted == {} or self._upstream_macs.indexes:
+                await self._update_rules(await self._read_routing())
 
     async def _repair(self) -> None:
         """Reconcile all guests: decide their features, load the rules, then fix routes, proxies and DHCP."""
@@ -511,9 +525,9 @@ class HostNetwork:
             await self._null_routes.enforce()
             return
         routing = await self._read_routing()
-        before = self._cards
+        before = self._granted
         nics = await self._grant(routing)
-        self._cards = nics
+        self._granted = nics
         has_routing_changed = await self.nat.claim(nics.values(), routing)
         if has_routing_changed:
             routing = await self._read_routing()
@@ -523,7 +537,7 @@ class HostNetwork:
             # failed probe must not keep the rules from being loaded.
             with contextlib.suppress(OSError, ProgramFailed):
                 await self._probe_untracked(routing)
-        await self._enforce(routing)
+        await self._update_rules(routing)
         routing = await _remove_stale(routing, nics, before=before)
         attached = [nic for nic in nics.values() if nic.tap in routing.interfaces]
         wanted_proxies = await self.nat.route_claimed_addresses(routing)
@@ -537,9 +551,11 @@ class HostNetwork:
                 log.warning("a guest's routes cannot be repaired", tap=nic.tap, problem=failure.message)
                 wanted_proxies |= claims.proxies_of(nic, routing) & routing.proxies
         await self._null_routes.enforce()
-        await run_ip(proxy_command("delete", *proxy) for proxy in routing.proxies - wanted_proxies)
+        stale_proxies = routing.proxies - wanted_proxies
+        await run_ip(proxy_command("delete", *proxy) for proxy in stale_proxies)
         await self._answer_for(wanted_proxies - routing.proxies, routing)
-        if self._upstream_macs.indexes and routing.proxies - wanted_proxies:
+        if self._upstream_macs.indexes and stale_proxies:
+            # An address keeps its upstream MAC address while the host answers for it, so only now can it be unbound.
             await self._bind_mac_addresses(await self._read_routing())
         self._announcements.follow(wanted_proxies, attached, routing)
         self._ndp_proxy.follow(attached, routing)
@@ -570,12 +586,13 @@ class HostNetwork:
         metadata = self._metadata[0] if self._metadata and not self._metadata[0].is_unspecified else None
         return wiring(nic, routing, metadata=metadata)
 
-    async def _enforce(self, routing: Routing) -> None:
+    async def _update_rules(self, routing: Routing) -> None:
         """Make the rules and the kernel's settings match the NICs."""
-        nics = (self._cards or {}).values()
+        nics = (self._granted or {}).values()
         await self._bind_mac_addresses(routing)
         # The source NAT mapping of each guest behind NAT, by tap.
         outlets = await self.nat.outlets(nics, routing)
+        # Undo the sysctls that no guest needs any more. New ones, such as forwarding, are set only after the rules.
         wanted_settings = self._kernel.wanted([*nics, self.nat.holder], routing.entrances)
         self._kernel.restore(keep=wanted_settings)
         if not nics and not routing.taps:  # no guest is left, so remove all that is ours
@@ -584,9 +601,10 @@ class HostNetwork:
             await self._gateways.follow((), {})
             self._kernel.forget()
             return
-        self._kernel.remember(wanted_settings)
+        self._kernel.remember(wanted_settings)  # stores their original values, for `restore`
         stopped = (nic for nic in (self._requested or {}).values() if nic.tap not in routing.interfaces)
         floating_of_stopped = [prefix for nic in stopped for prefix in nic.floating]
+        # `Surroundings` is all that the rules depend on besides the NICs. `plan` adds the addresses without conntrack.
         with_outlets = replace(_surroundings(routing, wanted_settings), outlets=outlets)
         with_tracking = self._tracking.plan(nics, routing, with_outlets)
         surroundings = replace(
@@ -596,14 +614,16 @@ class HostNetwork:
             withheld=floating_of_stopped,
             pinned_uplinks=self._upstream_macs.indexes,
         )
-        if self._ruleset is None or self._ruleset_inputs != (self._cards, surroundings):
+        inputs = (self._granted, surroundings)
+        if self._ruleset is None or self._ruleset_inputs != inputs:
             self._ruleset = nftables.ruleset(nics, surroundings)
-            self._ruleset_inputs = (self._cards, surroundings)
+            self._ruleset_inputs = inputs
         await self._load_rules()
         self._kernel.change(wanted_settings)
         await self._gateways.follow(nics, routing.interfaces)
 
-    async def _reload(self) -> None:
+    async def _reload_all_rules(self) -> None:
+        """Load all rules again as they were last computed, in case another program has flushed them."""
         # It fails if an uplink has just gone, which the next repair sees. The firewall must not wait for that.
         with contextlib.suppress(ProgramFailed):
             await self._upstream_macs.load()
@@ -622,7 +642,7 @@ class HostNetwork:
         if not all(self._ruleset.mark in listing for listing in listings):
             await self._counters.load(self._ruleset.script)
         if self._tracking.is_sweep_due:
-            await self._tracking.delete_stale_flows((self._cards or {}).values(), await self._read_routing())
+            await self._tracking.delete_stale_flows((self._granted or {}).values(), await self._read_routing())
 
 
 async def try_forwarding(settings: InstancesSettings) -> str:
@@ -649,8 +669,10 @@ async def try_forwarding(settings: InstancesSettings) -> str:
             # `STAND_IN` is a dummy guest. With `nat`, it needs only forwarding, and no settings for proxies.
             sender = replace(STAND_IN, nat=True, addresses=tuple({way.address for way in ways}))
             missing = kernel.lacking(kernel.wanted([sender], routing.uplinks))
-            guard = [f"iifname {nftables.TAPS} accept", f"oifname {nftables.TAPS} accept"]
-            async with probe.tracing([*guard, *nftables.strangers(_surroundings(routing, missing))]):
+            # The probe may turn forwarding on. Meanwhile the host must not begin to route other machines' traffic.
+            accept_guests = [f"iifname {nftables.TAPS} accept", f"oifname {nftables.TAPS} accept"]
+            drop_other_traffic = nftables.strangers(_surroundings(routing, missing))
+            async with probe.tracing([*accept_guests, *drop_other_traffic]):
                 with kernel.changed(missing):
                     drops = await probe.find_drops(ways)
             return await explain(drops)

@@ -173,16 +173,28 @@ class _Judge:
     def is_misled(self, flow: Flow) -> bool:
         """Return whether a connection has the wrong NAT, or is not tracked any more."""
         source, target = self._prefix_of(flow.source.address), self._prefix_of(flow.translated_target.address)
-        is_dnat = flow.translated_target != flow.target
-        misses_published_port = not is_dnat and (flow.protocol, flow.target) in self._published
-        if misses_published_port or self._is_mistranslated(flow):
+        if self._misses_published_port(flow) or self._is_mistranslated(flow):
             return True
-        if flow.source.address in self._host_addresses or flow.translated_target.address in self._host_addresses:
+        if self._involves_host(flow):
             return False
+        return self._are_untracked(source, target) or self._has_wrong_source_nat(flow, source=source, target=target)
+
+    def _misses_published_port(self, flow: Flow) -> bool:
+        """Return whether a connection to a published port was not passed on to the guest."""
+        is_dnat = flow.translated_target != flow.target
+        return not is_dnat and (flow.protocol, flow.target) in self._published
+
+    def _involves_host(self, flow: Flow) -> bool:
+        """Return whether the host itself is one end of a connection."""
+        return flow.source.address in self._host_addresses or flow.translated_target.address in self._host_addresses
+
+    def _are_untracked(self, source: Prefix | None, target: Prefix | None) -> bool:
+        """Return whether a guest is at one end or both, and no such end is tracked any more."""
         guest_prefixes = [prefix for prefix in (source, target) if prefix]
-        if guest_prefixes and all(prefix in self._untracked for prefix in guest_prefixes):
-            return True
-        # The remaining checks are only for connections that a guest opened from behind NAT.
+        return bool(guest_prefixes) and all(prefix in self._untracked for prefix in guest_prefixes)
+
+    def _has_wrong_source_nat(self, flow: Flow, *, source: Prefix | None, target: Prefix | None) -> bool:
+        """Return whether a guest behind NAT has opened a connection whose source the rules would map otherwise."""
         sender = self._guest_behind_nat(source)
         if sender is None:
             return False
@@ -209,14 +221,17 @@ class _Judge:
         public_and_own = [(flow.target.address, flow.translated_target.address)]
         if flow.translated_source.address != flow.source.address:
             public_and_own.append((flow.translated_source.address, flow.source.address))
-        return any(
-            public in self._floating and self._translations.get(public, public) != own for public, own in public_and_own
-        )
+        for public, own in public_and_own:
+            # A floating address without one-to-one NAT is routed to its guest, so it must stay as it is.
+            expected_own = self._translations.get(public, public)
+            if public in self._floating and own != expected_own:
+                return True
+        return False
 
     def _is_allowed(self, flow: Flow) -> bool:
         """Return whether the rules allow a connection. Rules that also drop established ones need no check here."""
         address, port = flow.translated_target
-        if flow.source.address in self._host_addresses or address in self._host_addresses:
+        if self._involves_host(flow):
             return True
         source, target = self._prefix_of(flow.source.address), self._prefix_of(address)
         egress = self._guests[source].egress if source else ()
