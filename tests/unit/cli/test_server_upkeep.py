@@ -183,7 +183,7 @@ def test_the_servers_token_is_no_link_and_goes_to_no_other_users_port(home):
         (home / "private").replace(home / "operator-token")
         assert local_server.find(config) == (f"http://127.0.0.1:{port}", "bct1_first", None)
         with pytest.raises(Refused, match=f"the id {os.geteuid()} listens on the API's port {port}"):
-            local_server._check_listener(port, ={os.geteuid() + 1})
+            local_server._check_listener(port, trusted_uids={os.geteuid() + 1})
 
 
 @pytest.mark.parametrize("text", ["host:\n  huge_pages: []\n", "# a spec\n---\nhost: {}\n", "- name: a\n"])
