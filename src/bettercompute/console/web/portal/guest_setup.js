@@ -4,6 +4,7 @@ import { copyable } from "../copy.js";
 import { choice, closeButton, openDialog } from "../dialog.js";
 import { h } from "../dom.js";
 import { facts, quiet } from "../lists.js";
+import { addressCommands, netplan } from "./guest_commands.js";
 import { titleOf } from "./networking.js";
 
 /** @typedef {Record<string, any>} Values */
@@ -14,17 +15,6 @@ const TOOLS = [
   { value: "netplan", text: "Commands for netplan (Ubuntu, Debian), permanent" },
   { value: "nmcli", text: "Commands for NetworkManager (AlmaLinux, Rocky Linux), permanent" },
 ];
-
-/** @param {string} file @param {string} device @param {string[]} settings */
-function netplan(file, device, settings) {
-  const path = `/etc/netplan/60-${file}.yaml`;
-  return [
-    `sudo install -m 600 /dev/stdin ${path} <<'EOF'`,
-    ...["network:", "  version: 2", "  ethernets:", `    ${device}:`, ...settings.map((line) => `      ${line}`)],
-    "EOF",
-    "sudo netplan apply",
-  ].join("\n");
-}
 
 /** @param {Values} server @param {{why: string, settings: Values, commands: Commands, windows: string}} step */
 function setupDialog(server, { why, settings, commands, windows }) {
@@ -82,19 +72,10 @@ export function extraSetupDialog(server, extra) {
 /** @param {Values} server @param {Values} floating @param {{why: string, file: string}} texts */
 function addressSetupDialog(server, { address, guest_command }, { why, file }) {
   const [family, cidr] = address.includes(":") ? ["ipv6", `${address}/128`] : ["ipv4", `${address}/32`];
-  // An IPv6 address must be deprecated, or the server sends from it, and reaches nothing once it is unassigned.
-  const netplanAddress = family === "ipv6" ? `{"${cidr}": {lifetime: 0}}` : `"${cidr}"`;
   setupDialog(server, {
     why,
     settings: { "IP address": cidr, "MAC address": server.mac_address },
-    commands: {
-      ip: `sudo ${guest_command}`,
-      netplan: netplan(file, "eth0", [`addresses: [${netplanAddress}]`]),
-      nmcli: [
-        `sudo nmcli connection modify "$(nmcli -g GENERAL.CONNECTION device show eth0)" +${family}.addresses ${cidr}`,
-        "sudo nmcli device reapply eth0",
-      ].join("\n"),
-    },
+    commands: addressCommands({ address, guest_command }, file),
     windows: family === "ipv6"
       ? "In Windows, run this in PowerShell, with the name of the network adapter that has this MAC address: " +
         `New-NetIPAddress -InterfaceAlias NAME -IPAddress ${address} -PrefixLength 128 -SkipAsSource $true`
