@@ -116,6 +116,76 @@ async def test_members_on_a_host_that_has_filled_up_since_follow_later(shop, mon
     assert await with_port(shop, 80) == "abcd"
 
 
+@pytest.mark.parametrize(("reserve_is_free", "opened"), [(True, "abcd"), (False, "d")])
+async def test_a_port_closes_on_a_host_that_has_filled_up_since(shop, monkeypatch, reserve_is_free, opened):
+    await allow(shop, 22, 80)
+    await run_controller(shop)
+    await allow(shop, 80, *range(443, 447))
+    with monkeypatch.context() as patch:
+        full = await instances.weight_of_host(shop.database, "h1")
+        reserve = guards.RESERVED_FOR_ACCESS_BYTES
+        patch.setattr(sections, "HOST_BYTES_MAX", full + (reserve if reserve_is_free else reserve // 2))
+        await run_controller(shop)
+        assert [await with_port(shop, port) for port in (22, 80, 443)] == ["", "abcd", opened]
+        assert (await shop.ask("GET", "firewalls/web"))["pending_count"] == 4 - len(opened)
+        written = await instances_of_h1(shop)
+        await run_controller(shop)
+        assert await instances_of_h1(shop) == written
+    await run_controller(shop)
+    assert await with_port(shop, 443) == "abcd"
+    assert not await shop.database.query("TABLE firewall_updates")
+
+
+async def instances_of_h1(shop):
+    return list((await shop.spec("h1")).full.instances.instances)
+
+
+async def test_outgoing_traffic_ends_on_a_host_that_has_filled_up_since(shop, monkeypatch):
+    await shop.ask("PATCH", "firewalls/admin", {"remove_rules": ["out:all"]}, who="acme")
+    await run_controller(shop)
+    await shop.ask("PATCH", "firewalls/web", {"remove_rules": ["out:all"]}, who="acme")
+    monkeypatch.setattr(sections, "HOST_BYTES_MAX", await instances.weight_of_host(shop.database, "h1"))
+    await run_controller(shop)
+    assert all(spec.network_policy.egress for spec in await instances_of_h1(shop))
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body"),
+    [
+        ("PATCH", "instances/a", {"firewalls": []}),
+        ("POST", "instances/a/transfer", {"owner": "zeta"}),
+        ("PATCH", "instances/a", {"remove_firewalls": ["admin"]}),
+        ("PATCH", "instances/a", {"firewalls": ["web"]}),
+        ("POST", "instances/a/move", {"live": False}),
+    ],
+)
+async def test_a_member_that_changes_before_its_turn_gets_the_new_rules(shop, method, path, body):
+    await allow(shop, 22)
+    await run_controller(shop)
+    await allow(shop, 443)
+    await shop.ask(method, path, body)
+    await run_controller(shop)
+    assert (await with_port(shop, 22), await with_port(shop, 443)) == ("", "abcd")
+
+
+async def test_the_preview_of_a_detachment_has_the_new_rules(shop):
+    await allow(shop, 443)
+    preview = await shop.ask("POST", "firewall-previews", {"instance": "a", "firewalls": []}, who="acme")
+    detached = await shop.ask("PATCH", "instances/a", {"firewalls": []}, who="acme")
+    assert (detached["allow"], detached["inbound"]) == (["tcp/443"], preview["after"])
+
+
+async def test_an_import_that_is_detached_before_its_turn_gets_the_new_rules(shop):
+    await allow(shop, 22)
+    source = {"source_uuid": "3f2b8c1e-7a45-4d09-9c6e-5b1d2e8f0a73", "source_disk_bytes": 10 << 30}
+    request = {"name": "e", "owner": "acme", "node_id": "h1", "over_quota": True, **source}
+    await shop.ask("POST", "imports", request | {"firewalls": ["web"]})
+    await allow(shop, 443)
+    await shop.ask("POST", "imports", request | {"firewalls": []})
+    await run_controller(shop)
+    assert (await with_port(shop, 22), await with_port(shop, 443)) == ("", "abcde")
+
+
 async def test_an_update_from_a_restored_database_overtakes_no_later_change(shop):
     await allow(shop, 80)
     backup = await back_up(shop)

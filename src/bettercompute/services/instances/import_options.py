@@ -111,6 +111,7 @@ async def _change(caller: Asker, transaction: Transaction, instance: Instance, v
         wanted = await sales.switch_plan(
             transaction, entry, held, None, requested, ordered_by=None, backup_plan=backup_plan
         )
+        await firewall_members.update_rules_to_keep(transaction, entry, wanted)
         # No changeable option adds a volume, so `str` only stands in for the generator of volume ids.
         changes.apply(entry, State.STOPPED, wanted, volume_id=str)
         await firewall_members.attach(transaction, entry, requested.firewalls, had=held.entry.firewalls)

@@ -274,6 +274,7 @@ async def update(
         if sold_disk_bytes is not None:
             wanted = replace(wanted, disk_bytes=sold_disk_bytes)
         wanted = await _without_unchanged_billing(transaction, spec, wanted)
+        await firewall_members.update_rules_to_keep(transaction, spec, wanted)
         await _check_host_supports(transaction, spec, held, wanted)
         grows_live = not restart and await _grows_disks_live(transaction, held, wanted)
         changes.apply(

@@ -15,7 +15,7 @@ from bettercompute.services.backups import backup_rights
 from bettercompute.services.instances import editing, orders, reinstalls, rows, workflows
 from bettercompute.services.instances.attachment_records import RECORDS
 from bettercompute.services.instances.editing import Asker
-from bettercompute.services.network import recovered_ptr_names
+from bettercompute.services.network import firewall_members, recovered_ptr_names
 from bettercompute.store import capacity, images, instance_workflows, instances, shop_orders, transfers
 from bettercompute.store.database import Transaction
 from bettercompute.store.images import Image
@@ -84,7 +84,8 @@ async def transfer(
     backups_given, backups_left = (backups, []) if with_backups else ([], backups)
     rules.check_backups(locked.entry, {backup.name: backup.volumes for backup in backups_given})
 
-    async def edit(_: Transaction, spec: messages.InstanceSpec, held: Instance) -> None:
+    async def edit(transaction: Transaction, spec: messages.InstanceSpec, held: Instance) -> None:
+        await firewall_members.update_outdated_copies(transaction, spec)
         rules.clear_untransferred_fields(spec, keep_keys=keep_keys)
         if reference and reference == held.entry.reference and held.entry.HasField("shop"):
             spec.shop.CopyFrom(held.entry.shop)  # the shop has moved the same order to another client

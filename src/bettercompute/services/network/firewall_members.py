@@ -96,10 +96,27 @@ async def attach(
         firewalls.set_firewalls(entry, copies)
 
 
+async def update_outdated_copies(queries: Queries, spec: messages.InstanceSpec) -> None:
+    """Give a spec the changes of its firewalls that have yet to reach it.
+
+    An instance that leaves its firewalls keeps their inbound rules, and no update would find it afterwards.
+    """
+    current = await stored.get_many(queries, list(firewalls.memberships(spec)), owner=spec.owner)
+    if newer := [firewall for firewall in current if firewalls.has_outdated_copy(spec, firewall)]:
+        firewalls.update_firewall_copies(spec, *newer)
+
+
+async def update_rules_to_keep(queries: Queries, spec: messages.InstanceSpec, settings: Settings) -> None:
+    """Call `update_outdated_copies` if these settings will make the firewalls' rules the instance's own."""
+    if settings.firewalls is not None and not settings.firewalls and settings.allow is None:
+        await update_outdated_copies(queries, spec)
+
+
 async def preview(queries: Queries, instance: Instance, settings: Settings) -> InboundChange:
     """Return what setting an instance's rules or firewalls would open and close, or refuse as that request would."""
     spec = messages.InstanceSpec.FromString(instance.entry.SerializeToString())
     settings = with_full_firewall_list(settings, spec)
+    await update_rules_to_keep(queries, spec, settings)
     changes.apply(spec, instance.state, settings, volume_id=str)  # a preview needs no ids for new volumes
     await attach(queries, spec, settings.firewalls, had=instance.entry.firewalls)
     return inbound.change_of(instance.entry, spec)
@@ -182,8 +199,7 @@ def _check_may_abort_migration(held: Instance, firewall: Firewall) -> None:
     previous = firewalls.find_copy(held.entry, firewall.firewall_id)
     if previous is None:
         return
-    removes_rule = bool({*previous.allow, *firewalls.outbound_of(previous)} - firewall.all_rules.keys())
-    if not removes_rule and not held.entry.move.cancelled:
+    if not firewalls.has_removed_rule(previous, firewall) and not held.entry.move.cancelled:
         problem = f"instance {held.entry.name} has firewall {firewall.name}, and is being migrated live"
         fix = f"wait, or run `better-compute instances move {held.entry.name} --cancel`"
         raise conflict(Code.INSTANCE_BUSY, problem, fix, customer_fix="try again in a few minutes")

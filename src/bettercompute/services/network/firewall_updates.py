@@ -40,6 +40,8 @@ HOSTS_PER_STEP: Final = 8
 MEMBERS_PER_STEP: Final = 24
 RETRY_MS: Final = 5_000
 _CHECKED_AT_ONCE: Final = 25
+# An accepted change that removes a rule may take this much of the space that a host's spec reserves for access.
+_RESERVE_FOR_REMOVALS_BYTES: Final = guards.RESERVED_FOR_ACCESS_BYTES // 2
 
 
 class _Planner:
@@ -57,11 +59,12 @@ class _Planner:
         weights = await instances.weights_of_hosts(queries, sorted({member.node_id for member in members}))
         return cls(firewall, others, weights, now_ms=await controller_runs.now_ms(queries))
 
-    def edit(self, held: Instance) -> Edit:
+    def edit(self, held: Instance, *, from_reserve_bytes: int = 0) -> Edit:
         """Return a member's next spec, or refuse if it cannot take it."""
         spec = firewall_members.build_updated_member_spec(held, self._firewall, self._others, now_ms=self._now_ms)
         added = max(0, spec.ByteSize() - held.entry.ByteSize())
-        if added and self._weights[held.node_id] + added > sections.HOST_BYTES_MAX - guards.RESERVED_FOR_ACCESS_BYTES:
+        bytes_max = sections.HOST_BYTES_MAX - guards.RESERVED_FOR_ACCESS_BYTES + from_reserve_bytes
+        if added and self._weights[held.node_id] + added > bytes_max:
             raise conflict(
                 Code.LIMIT_REACHED,
                 f"the spec of node {held.node_id}, which has instance {spec.name}, holds no more rules",
@@ -70,6 +73,19 @@ class _Planner:
             )
         self._weights[held.node_id] += added
         return Edit(held, spec)
+
+    def edit_accepted(self, held: Instance) -> Edit:
+        """Return a member's next spec for a change that was accepted earlier. Only added rules wait for space.
+
+        If the new version does not fit, the member loses the removed rules and keeps its old version, so it stays due.
+        """
+        copy = firewalls.find_copy(held.entry, self._firewall.firewall_id)
+        if copy is None or not firewalls.has_removed_rule(copy, self._firewall):
+            return self.edit(held)
+        with contextlib.suppress(Refused):
+            return self.edit(held, from_reserve_bytes=_RESERVE_FOR_REMOVALS_BYTES)
+        remaining = firewalls.without_removed_rules(copy, self._firewall)
+        return Edit(held, firewall_members.build_updated_member_spec(held, remaining, (), now_ms=self._now_ms))
 
 
 async def check(queries: Queries, firewall: Firewall, members: Sequence[Instance]) -> list[InboundChange]:
@@ -129,7 +145,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, firewall_
         # changes that the host has yet to report.
         if firewalls.has_outdated_copy(member.entry, update.firewall) and not member.outdated:
             with contextlib.suppress(Refused):  # a live migration has begun since the request, or the host is full
-                edits.append(planner.edit(member))
+                edits.append(planner.edit_accepted(member))
     caller = Asker(context=context, name=update.asked_by, why=update.why)
     await firewall_members.write(caller, transaction, edits, firewall=update.firewall)
     if skipped := {member.instance_id for member in members} - {member.instance_id for member, _ in edits}:

@@ -202,6 +202,23 @@ def update_firewall_copies(entry: messages.InstanceSpec, *changed: Firewall) -> 
     set_firewalls(entry, [copies.get(firewall.firewall_id, firewall) for firewall in entry.firewalls])
 
 
+def has_removed_rule(copy: messages.InstanceFirewall, firewall: Firewall) -> bool:
+    """Return whether a copy has a rule that the firewall no longer has."""
+    return bool({*copy.allow, *outbound_of(copy)} - firewall.all_rules.keys())
+
+
+def without_removed_rules(copy: messages.InstanceFirewall, firewall: Firewall) -> Firewall:
+    """Return a copy's version of a firewall, with only those rules that the firewall still has."""
+    return replace(
+        firewall,
+        name=copy.name,
+        title=copy.title,
+        changed_at_ms=copy.changed_at_ms,
+        rules={text: "" for text in copy.allow if text in firewall.rules},
+        outbound={text: "" for text in outbound_of(copy) if text in firewall.outbound},
+    )
+
+
 def has_differing_copy(entry: messages.InstanceSpec, firewall: Firewall) -> bool:
     """Return whether an instance is a member of a firewall, but its copy differs from the firewall."""
     is_member = entry.owner == firewall.owner and firewall.firewall_id in memberships(entry)
