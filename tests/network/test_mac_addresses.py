@@ -442,7 +442,18 @@ async def test_no_recovery_takes_a_network_in_which_public_ports_would_not_work(
         await site.give_ports(node_id)
     await site.publish("web", "tcp/80")
     await site.vanish("h1")
-    assert "has public ports" in await shop.refused("POST", "instances/web/repair", {"network": "of-h2"})
+    for dry_run in (True, False):
+        body = {"network": "of-h2", "dry_run": dry_run}
+        assert "has public ports" in await shop.refused("POST", "instances/web/repair", body)
+
+
+async def test_public_ports_that_the_new_host_cannot_give_do_not_stop_a_recovery(shop, site, own_networks):
+    await shop.database.query("UPDATE nodes SET state = 'connected' WHERE node_id = 'h1'")
+    await site.give_ports("h1")
+    await site.publish("web", "tcp/80")
+    await site.vanish("h1")
+    for dry_run in (True, False):
+        await shop.ask("POST", "instances/web/repair", {"network": "of-h2", "dry_run": dry_run})
 
 
 async def test_a_lost_vm_can_give_up_a_floating_address_that_only_its_host_could_use(shop, site, own_networks):

@@ -1,15 +1,19 @@
 """Private-only VMs and the networks of their plans. pool-a reaches only h1, and pool-b only h2."""
 
+import asyncio
 import dataclasses
 
 import pytest
 
+from bettercompute.billing.plans import Plan
 from bettercompute.capacity.placement import Destination
 from bettercompute.protocol import capabilities, messages
+from bettercompute.services.customers import catalog
 from bettercompute.services.migration import relocation
 from bettercompute.store import instances, nodes
 from tests.instances.address_site import MORE, Site
 from tests.instances.shop import CLAIMS, api_context, context, folder, shop, store  # noqa: F401 - fixtures
+from tests.polling import poll_async
 
 # ruff: noqa: F811 - fixtures
 
@@ -102,15 +106,55 @@ async def test_a_vm_changes_between_the_plans_with_which_it_could_be_ordered_on_
         await site.sign("h1")
     shop.app.state.context = dataclasses.replace(shop.app.state.context, nat_with_public_plans=False)
     assert "only sold with public addresses: choose another plan" in await switch("in-a", shop.refused)
-    await shop.ask("DELETE", "networks/pool-b")
+    await remove_as_an_older_release(shop, "pool-b")
     assert "plan in-b is not available" in await switch("in-b", shop.refused)
 
 
-async def test_a_plan_whose_network_was_removed_is_offered_nowhere_and_the_others_still_are(shop, site):
+async def remove_as_an_older_release(shop, network):
+    await shop.database.query(f"DELETE FROM networks WHERE name = '{network}'")
+
+
+async def test_a_network_stays_while_a_plan_on_sale_names_it(shop, site):
+    assert "plan in-b sells the network pool-b" in await shop.refused("DELETE", "networks/pool-b")
+    await shop.ask("PATCH", "plans/in-b", {"network": "pool-a"})
     await shop.ask("DELETE", "networks/pool-b")
+    for plan in ("in-a", "in-b"):
+        assert f"plan {plan} sells" in await shop.refused("DELETE", "networks/pool-a")
+        await shop.ask("DELETE", f"plans/{plan}")
+    await shop.ask("DELETE", "networks/pool-a")
+
+
+@pytest.mark.parametrize(("path", "term"), [("networks/spare", "network"), ("backup-plans/spare", "backup_plan")])
+async def test_a_removal_waits_for_a_plan_that_is_being_added(shop, path, term):
+    await shop.ask("POST", "networks", {"name": "spare", "ranges": ["192.0.2.0/28"]})
+    await shop.ask("POST", "backup-plans", {"name": "spare"})
+
+    async def is_waiting_or_done():
+        waiting = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'advisory'"
+        return removal.done() or bool(await shop.database.query(waiting))
+
+    async with shop.database.transaction() as transaction:
+        await catalog.add_plan(shop.context, transaction, Plan(name="new", **{term: "spare"}), asked_by="admin")
+        removal = asyncio.create_task(shop.refused("DELETE", path))
+        await poll_async(is_waiting_or_done)
+    assert "plan new" in await removal
+
+
+async def test_a_plan_whose_network_was_removed_is_offered_nowhere_and_the_others_still_are(shop, site):
+    await remove_as_an_older_release(shop, "pool-b")
     for who in ("admin", "acme"):
         offers = (await shop.ask("GET", "locations", who=who))["items"]
         assert {"in-a", "in-b"} & {plan for offer in offers for plan in offer["plans"]} == {"in-a"}
+
+
+@pytest.mark.parametrize("dry_run", [True, False])
+async def test_no_recovery_takes_a_network_whose_name_server_is_in_a_private_network(shop, site, dry_run):
+    await site.order("web", "h1", join=["lan"])
+    await shop.ask("POST", "networks", {"name": "other", "ranges": ["192.0.2.0/28"], "nameservers": ["10.0.0.53"]})
+    await site.vanish("h1")
+    refusal = await shop.refused("POST", "instances/web/repair", {"network": "other", "dry_run": dry_run})
+    assert "the private network lan contains" in refusal
+    await shop.ask("POST", "instances/web/repair", {"network": "pool-b", "dry_run": dry_run})
 
 
 async def test_a_migration_for_another_plan_goes_to_that_plans_network(shop, site):

@@ -87,6 +87,7 @@ async def _check_no_member_has_tpm(queries: Queries, plan: Plan) -> None:
 
 async def remove(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> None:
     """Remove a plan that no instance follows. Its backups stay."""
+    await catalog.lock(transaction)
     await backup_plans.lock(transaction, name)
     plan = await find(transaction, name)
     if counts := (await backup_plans.counts(transaction)).get(name):

@@ -28,7 +28,14 @@ from bettercompute.services.instances import drafts, editing, guards, rebuilds, 
 from bettercompute.services.instances.drafts import System
 from bettercompute.services.migration import departures, losses, pool_moves, relocation
 from bettercompute.services.migration.relocation import Destination
-from bettercompute.services.network import address_changes, contests, networks, private_networks, recovered_ptr_names
+from bettercompute.services.network import (
+    address_changes,
+    contests,
+    networks,
+    ports,
+    private_networks,
+    recovered_ptr_names,
+)
 from bettercompute.services.secrets.references import STORED_SCHEME, instance_prefix
 from bettercompute.store import backups as streamed_backups
 from bettercompute.store import controller_runs, instance_workflows, instances
@@ -122,6 +129,8 @@ async def plan(
     node_id = await _choose_host(transaction, repaired, needed)
     if not keeps_address:
         await _prepare_for_new_addresses(transaction, repaired, old_node_id=instance.node_id, node_id=node_id)
+    if repaired.networks[0].name != spec.networks[0].name:
+        await _check_new_network_fits(transaction, repaired, node_id=node_id)
     # New addresses change cloud-init's instance id, unless the step above has pinned it in `original_addresses`.
     has_new_id = not (keeps_address or repaired.original_addresses)
     has_new_id |= image is not None and reinstalls.is_backup_of_another(source, spec)
@@ -320,6 +329,14 @@ def _check_can_change_network(spec: messages.InstanceSpec, *, host_is_off: bool)
     if spec.private_only:
         problem = f"instance {spec.name} is private-only, so it has addresses only in its private networks"
         raise conflict(Code.NETWORK_MISMATCH, problem, "leave out --network")
+
+
+async def _check_new_network_fits(queries: Queries, repaired: messages.InstanceSpec, *, node_id: str) -> None:
+    """Let a dry run refuse a network that `carry_out` would refuse once it has leased the addresses."""
+    preview = messages.InstanceSpec.FromString(repaired.SerializeToString())
+    await ports.follow(queries, preview, node_id=node_id)  # drops the ports that the new host has no space for
+    preview.networks[0].CopyFrom(await networks.preview_nic(queries, repaired.networks[0].name, node_id=node_id))
+    address_changes.check_network_fits(preview, await nameservers_of(queries, node_id))
 
 
 async def _choose_host(queries: Queries, spec: messages.InstanceSpec, needed: Demand) -> str:

@@ -123,6 +123,15 @@ async def _check_host(queries: Queries, instance: Instance, network: str, chosen
 
 def check_rest_fits(spec: messages.InstanceSpec, host_nameservers: Sequence[str]) -> None:
     """Refuse new addresses with which a public port, a floating address or a private network would stop working."""
+    check_network_fits(spec, host_nameservers)
+    for address in spec.floating_addresses:
+        if floating.is_gateway(spec, ip_network(address.prefix)):
+            problem = f"would have its floating address {address.name} as its gateway"
+            raise _floating_address_error(spec, address, problem)
+
+
+def check_network_fits(spec: messages.InstanceSpec, host_nameservers: Sequence[str]) -> None:
+    """Like `check_rest_fits`, but accept a floating address as the gateway, which `networks.lease` avoids if it can."""
     name, leases = spec.name, floating.first_leases(spec)
     if spec.ports and not (spec.networks[0].nat and any(lease.version == 4 for lease in leases)):
         ports = ",".join(f"{port.protocol}/{port.guest_port}" for port in spec.ports)
@@ -131,16 +140,11 @@ def check_rest_fits(spec: messages.InstanceSpec, host_nameservers: Sequence[str]
         raise conflict(Code.NETWORK_MISMATCH, problem, fix)
     for address in spec.floating_addresses:
         prefix = ip_network(address.prefix)
-        if floating.is_gateway(spec, prefix):
-            problem = f"would have its floating address {address.name} as its gateway"
-        elif all(lease.version != prefix.version for lease in leases):
+        if all(lease.version != prefix.version for lease in leases):
             problem = (
                 f"would have no IPv{prefix.version} address to which its floating address {address.name} is routed"
             )
-        else:
-            continue
-        fix = f"choose other addresses, or first run `better-compute addresses unassign {address.name}`"
-        raise conflict(Code.NETWORK_MISMATCH, f"instance {name} {problem}", fix)
+            raise _floating_address_error(spec, address, problem)
     first_nic = messages.InstanceSpec(name=name, networks=spec.networks)
     for nic in spec.private_cards:
         try:
@@ -151,3 +155,8 @@ def check_rest_fits(spec: messages.InstanceSpec, host_nameservers: Sequence[str]
             fix = f"choose another network, or first run `better-compute instances set {name} --leave {nic.name}`"
             problem = f"the private network {nic.name} contains the new address or name server of instance {name}"
             raise conflict(Code.NETWORK_MISMATCH, problem, fix) from None
+
+
+def _floating_address_error(spec: messages.InstanceSpec, address: messages.FloatingAddress, problem: str) -> Refused:
+    fix = f"choose other addresses, or first run `better-compute addresses unassign {address.name}`"
+    return conflict(Code.NETWORK_MISMATCH, f"instance {spec.name} {problem}", fix)

@@ -32,6 +32,7 @@ from bettercompute.store import (
     address_blocks,
     address_uses,
     capacity,
+    catalog,
     floating_addresses,
     instances,
     mac_addresses,
@@ -280,8 +281,9 @@ async def _check_unused(queries: Queries, ranges: Sequence[Range]) -> None:
 
 
 async def remove(context: ServiceContext, name: str, *, removed_by: str) -> None:
-    """Remove a network. Refuses one of which an instance has an address."""
+    """Remove a network. Refuses one of which an instance has an address, or that a plan on sale names."""
     async with context.database.transaction() as transaction:
+        await catalog.lock(transaction)
         await networks.lock_all(transaction)
         network = await networks.lock(transaction, name)
         if network is None:
@@ -290,8 +292,15 @@ async def remove(context: ServiceContext, name: str, *, removed_by: str) -> None
             problem = f"instances have {used} address{'' if used == 1 else 'es'} of the network {name}"
             fix = "delete them first; `better-compute instances list` and `addresses list` show which"
             raise conflict(Code.IN_USE, problem, fix)
+        await _check_no_plan_sells(transaction, name)
         await networks.delete(transaction, network)
         await _record(context, transaction, network, actor=removed_by, action="network.remove")
+
+
+async def _check_no_plan_sells(queries: Queries, name: str) -> None:
+    if plan := next((plan for plan in await catalog.plans(queries) if plan.network == name), None):
+        fix = f"first run `better-compute plans set {plan.name} --network` with another network, or remove that plan"
+        raise conflict(Code.IN_USE, f"plan {plan.name} sells the network {name}", fix)
 
 
 async def requirements(queries: Queries, name: str) -> tuple[selectors.Requirement, ...]:
@@ -494,6 +503,18 @@ async def lease(
         old_gateways=map(addresses.gateway_text, network.old_gateways),
         imported=imported,
     )
+
+
+async def preview_nic(queries: Queries, name: str, *, node_id: str) -> messages.InstanceNetwork:
+    """Return a NIC with the addresses that a network gives next on a host. Nothing is locked or leased."""
+    network = await find(queries, name)
+    usable = await mac_specs.limit_to_usable_addresses(queries, network, [node_id])
+    nic = messages.InstanceNetwork(name=name, nat=network.nat, nameservers=network.nameservers)
+    for ranges in network.families:
+        found = await _next_lease(queries, usable.for_sale(ranges[0].version), is_public=not network.nat)
+        # If the network is sold out, the caller's lease says so. Any address then stands for its IP version.
+        nic.addresses.append(addresses.guest_address(found or ranges[0].lease(0)))
+    return nic
 
 
 async def lease_floating(
