@@ -40,7 +40,7 @@ from bettercompute.workflows import sharing
 __all__: list[str] = []
 
 # This much of a host's spec is reserved for the requests in `_FOR_ACCESS`. New instances, keys and rules cannot use it,
-# so customers can always regain access to their instances.
+# so customers can always regain access to their instances. Only `firewall_updates` may take half, to close a port.
 RESERVED_FOR_ACCESS_BYTES: Final = 128 << 10
 _FOR_ACCESS: Final = ("password", "rescue", "rebuild-cancel", "revert", "snapshot-remove")
 _NEVER_TOO_LARGE: Final = ("import-finish", "start", "stop", "restart", "delete")
