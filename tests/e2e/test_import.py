@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from bettercompute.cli.client import ApiClient
-from bettercompute.cli.instances.importing import answers, records, vm_import
+from bettercompute.cli.instances.importing import answers, proxmox, records, vm_import
 from bettercompute.errors import Unavailable
 from tests.e2e.conftest import BETTER_COMPUTE, dev_stack, until
 from tests.hosts.machine import need
@@ -80,6 +80,7 @@ def old(site, tmp_path, monkeypatch):
     host = OldHost(tmp_path / "pve", site)
     for name, value in host.environment.items():
         monkeypatch.setenv(name, value)
+    monkeypatch.setattr(proxmox, "_NODES", host.folder / "nodes")
     yield host
     for instance in list(host.stack.client.pages("/v1/instances")):
         host.stack.client.delete(f"/v1/instances/{instance['instance_id']}")
@@ -347,6 +348,67 @@ def test_a_source_is_not_started_with_an_ip_address_that_another_instance_has_go
     assert f"networks set old --reserve 203.0.113.{vmid}`" in old.do(vmid, "--back").stderr
     old.stack.run("networks", "set", "old", "--reserve", f"203.0.113.{vmid}")
     assert "--reserve" not in old.do(vmid, "--back").stderr
+
+
+@long
+def test_a_disk_of_two_vms_needs_a_decision_and_is_not_copied_while_the_other_runs(old, tmp_path):
+    data = old.add_volume("san:vm-100-disk-1", b"of both")
+    keeper, other = (old.add({"scsi1": "san:vm-100-disk-1"}) for _ in range(2))
+    said = old.refusal(*list_of(tmp_path, keeper, other), "--finish")
+    assert all(f"scsi1 is also used by VM {vmid}" in said for vmid in (keeper, other))
+    assert (old.instance(keeper), old.instance(other), old.changes()) == (None, None, [])
+
+    accepted = ("--drop", "disk-sharing")
+    old.do(keeper, *accepted)
+    assert f"VM {other} may write to scsi1" in old.refusal(keeper, *accepted, "--finish")
+    assert old.changes() == []
+    old.do(other, "--skip-disk", "scsi1", "--finish")
+    old.do(keeper, *accepted, "--finish")
+    [volume] = old.instance(keeper)["volumes"]
+    assert old.copy_of(keeper, f"volume-{volume['volume_id']}") == data.read_bytes()
+
+
+@long
+def test_a_vm_that_is_started_on_a_shared_disk_during_the_switch_keeps_the_instance_off(old, monkeypatch):
+    old.add_volume("san:vm-100-disk-1")
+    vmid, other = (old.add({"scsi1": "san:vm-100-disk-1"}, running=False) for _ in range(2))
+    copy_disk = vm_import.copy_disk
+
+    def start_other_and_copy(*arguments, **options):
+        old.change(other, status="running")
+        return copy_disk(*arguments, **options)
+
+    monkeypatch.setattr(vm_import, "copy_disk", start_other_and_copy)
+    assert f"VM {other} may write to scsi1" in old.refusal(vmid, "--drop", "disk-sharing", "--finish")
+    assert old.instance(vmid)["state"] == "importing"
+
+
+@long
+def test_archives_of_one_list_that_name_one_volume_need_a_decision(old, tmp_path):
+    for number in (1, 2):
+        (folder := tmp_path / f"vm{number}").mkdir()
+        (folder / "qemu-server.conf").write_text(
+            f"scsi0: san:vm-{number}-disk-0\nscsi1: san:vm-1-disk-1\nnet0: virtio=BC:24:11:77:00:0{number}\n"
+        )
+        for key in ("scsi0", "scsi1"):
+            (folder / f"disk-drive-{key}.raw").write_bytes(bytes(MIB))
+    listed = list_of(tmp_path, tmp_path / "vm1", tmp_path / "vm2")
+    assert "line 2 has the same disk san:vm-1-disk-1" in old.refusal(*listed, "--dry-run")
+    old.do(*listed, "--dry-run", "--drop", "disk-sharing")
+
+
+@long
+def test_a_disk_with_larger_sectors_is_refused_before_anything_is_copied(old):
+    protective_mbr = bytes(450) + b"\xee"
+    old.add_volume("san:vm-100-disk-1", protective_mbr.ljust(4096, b"\0") + b"EFI PART")
+    by_table = old.add({"scsi1": "san:vm-100-disk-1,scsiblock=1"})
+    by_arguments = old.add({"args": "-global scsi-hd.logical_block_size=4096"})
+    for vmid in (by_table, by_arguments):
+        assert "sectors of 512 bytes" in old.refusal(vmid, "--finish", "--drop", "qemu-args")
+        assert (old.instance(vmid), old.changes()) == (None, [])
+    old.do(by_table, "--skip-disk", "scsi1", "--dry-run")
+    old.add_volume("san:vm-100-disk-2", (protective_mbr.ljust(512, b"\0") + b"EFI PART").ljust(4096) + b"EFI PART")
+    old.do(old.add({"scsi1": "san:vm-100-disk-2"}), "--dry-run")
 
 
 def backdate_switch(old, vmid):

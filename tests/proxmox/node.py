@@ -99,14 +99,23 @@ class Node:
             state["vms"][str(vmid)] = vm = vm | {"monitor": str(self.folder / f"{vmid}.qmp")} | more
             if running:
                 programs.start(state, vmid, vm)
+        self._write_config(f"pve1/qemu-server/{vmid}.conf", config)
 
     def change(self, vmid, **values):
         with programs.changing(self.folder) as state:
             state["vms"][str(vmid)].update(values)
 
-    def add_other_guest(self, vmid, *, kind, node):
+    def add_other_guest(self, vmid, *, kind, node, config=None, status=None):
+        """Add a container, or a VM of another node. Without a `status`, its node does not answer."""
         with programs.changing(self.folder) as state:
-            state["other_guests"].append({"vmid": vmid, "type": kind, "node": node})
+            state["other_guests"].append({"vmid": vmid, "type": kind, "node": node, "status": status})
+        self._write_config(f"{node}/{'qemu-server' if kind == 'qemu' else kind}/{vmid}.conf", config or {})
+
+    def _write_config(self, name, config):
+        """Write a guest's first configuration into `nodes`, which stands for /etc/pve/nodes."""
+        file = self.folder / "nodes" / name
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text("".join(f"{key}: {value}\n" for key, value in config.items()))
 
     def at(self, *calls, action):
         """Act once at the last of these calls, each given by its beginning.

@@ -164,6 +164,12 @@ def pvesh(state, verb, path, *words):
     if path == "/cluster/resources":
         own = [{"vmid": int(vmid), "type": "qemu", "node": "pve1"} for vmid in state["vms"]]
         return json.dumps([*own, *state["other_guests"]]) + "\n"
+    if path.endswith("/status/current"):
+        statuses = {f"pve1/qemu/{vmid}": vm["status"] for vmid, vm in state["vms"].items()}
+        statuses |= {"{node}/{type}/{vmid}".format(**guest): guest["status"] for guest in state["other_guests"]}
+        if (status := statuses[path.removeprefix("/nodes/").removesuffix("/status/current")]) is None:
+            raise Failure("No route to host")
+        return json.dumps({"status": status}) + "\n"
     vmid, _, rest = path.removeprefix("/nodes/localhost/qemu/").partition("/")
     vm = state["vms"][vmid]
     if rest == "agent/network-get-interfaces" and rest not in vm["answers"]:

@@ -6,7 +6,7 @@ import json
 import pytest
 
 from tests.e2e.conftest import dev_stack, until
-from tests.hosts.old_libvirt import boot, old_host, run
+from tests.hosts.old_libvirt import DOMAIN, boot, old_host, run
 from tests.hosts.sector import DEAF, SECTOR
 
 pytestmark = pytest.mark.long
@@ -39,6 +39,25 @@ def test_a_domain_boots_a_second_time_as_an_instance(stack, old, machine, chipse
     assert machine.virsh("domuuid", f"bc-{outcome['instance']['allocation_id']}") == old.virsh("domuuid", name)
     assert "its own cloud-init drive" in run(old, stack, "show", name).stdout
     assert run(old, stack, "import", f"libvirt:{name}", "--finish").returncode == 0
+
+
+def test_a_shared_disk_and_larger_sectors_are_refused_while_the_domain_runs_on(stack, old):
+    boot(old, "first", chipset="pc", sector=SECTOR)
+    old.run("qemu-img", "create", "-f", "qcow2", "/var/tmp/second.qcow2", "4M")
+    old.path("/var/tmp/second.data").symlink_to("first.data")
+    second = DOMAIN.format(name="second", chipset="pc")
+    second = second.replace("<target dev='vda'/>", "<target dev='vda'/><blockio logical_block_size='4096'/>")
+    old.virsh("define", "/dev/stdin", stdin=second)
+
+    assert "sda is also used by the domain second" in run(old, stack, "import", "libvirt:first", "--finish").stderr
+    assert old.virsh("domstate", "first") == "running"
+    accepted = ("--finish", "--drop", "disk-sharing", "--no-check")
+    said = run(old, stack, "import", "libvirt:second", *accepted).stderr
+    assert ("the domain first may write to sda" in said, "sectors of 512 bytes" in said) == (True, True), said
+    assert "second" not in run(old, stack, "list").stdout
+    done = run(old, stack, "import", "libvirt:first", *accepted, "--dry-run", "--drop", "addresses")
+    assert done.returncode == 0, done.stderr
+    old.virsh("destroy", "first")
 
 
 def test_a_domain_that_ignores_the_power_button_keeps_running(stack, old):

@@ -12,10 +12,12 @@ import pytest
 from bettercompute.cli.instances.importing import (
     libvirt,
     libvirt_domain,
+    proxmox,
     proxmox_firewall,
     review,
     seed_addresses,
     seeds,
+    shared_disks,
 )
 from bettercompute.cli.instances.importing.archive import Archive
 from bettercompute.cli.instances.importing.choices import ImportOptions
@@ -35,6 +37,7 @@ def raw_files(monkeypatch):
     """Read disks without qemu-nbd, which the quick suite must not need."""
     size = AsyncMock(side_effect=lambda disk: Path(disk.name).stat().st_size)
     monkeypatch.setattr(review, "size_of_source", size)
+    monkeypatch.setattr(review.sector_sizes, "is_partitioned_for_4096", AsyncMock(return_value=False))
     monkeypatch.setattr(review, "read_source", AsyncMock(side_effect=lambda disk, **_: Path(disk.name).read_bytes()))
 
 
@@ -42,6 +45,7 @@ def raw_files(monkeypatch):
 def node(tmp_path, monkeypatch):
     node = Node(tmp_path / "pve")
     monkeypatch.setenv("PATH", node.environment["PATH"])
+    monkeypatch.setattr(proxmox, "_NODES", node.folder / "nodes")
     node.add_volume("local:vm-101-disk-0")
     return node
 
@@ -119,9 +123,53 @@ def test_a_shared_disk_is_said_to_become_a_copy():
     assert "shared" not in said(small(scsi1="san:vm-7-disk-0,shared=0"))
 
 
-def test_sectors_of_another_size_are_said_to_hide_the_partitions():
-    assert "will not find the partitions" in said(domain("</disk>", "<blockio logical_block_size='4096'/>"))
-    assert "blockio" not in said(domain("</disk>", "<blockio logical_block_size='512'/>"))
+def test_a_disk_is_found_under_each_of_its_names_in_the_whole_cluster(node):
+    file = node.add_volume("san:vm-101-disk-1")
+    node.add_volume("local:vm-101-disk-1")
+    node.add_volume("alias:vm-101-disk-1").unlink()
+    (node.folder / "images/alias/vm-101-disk-1").symlink_to(file)
+    node.add_vm(101, {"scsi0": "local:vm-101-disk-0", "scsi1": "san:vm-101-disk-1", "scsi2": "san:vm-9-disk-0,ro=1"})
+    node.add_vm(102, {"virtio4": f"{file},size=4M"}, running=False)
+    node.add_vm(103, {"sata0": "file=alias:vm-101-disk-1"})
+    node.add_vm(104, {"scsi0": "san:vm-101-disk-1,ro=1"})
+    node.add_vm(105, {"scsi0": "local:vm-101-disk-1", "scsi1": "san:vm-9-disk-0,ro=1", "unused0": "san:vm-101-disk-1"})
+    node.add_other_guest(201, kind="qemu", node="silent", config={"scsi0": "san:vm-101-disk-1"})
+    node.add_other_guest(202, kind="lxc", node="pve2", config={"mp0": "san:vm-101-disk-1,mp=/srv"}, status="running")
+    source = Proxmox("101")
+    users = source.other_users(source.describe(DiskChoice()).hardware.disks)
+    assert {user.key for user in users} == {"scsi1"}
+    expected = {"VM 102": False, "VM 103": True, "VM 104": False, "VM 201": True, "container 202": True}
+    assert {user.name: user.may_write for user in users} == expected
+
+
+def test_a_shareable_disk_and_one_with_two_paths_are_shared_without_another_vm():
+    def sharing(vm):
+        return list(shared_disks.describe_sharing(vm.hardware.disks, []).values())
+
+    assert sharing(domain("</disk>", "<shareable/>")) == ["vda is shareable, so VMs on other hosts may use it"]
+    assert sharing(domain("</disk>", "<shareable/><readonly/>")) == []
+    assert sharing(small(scsi1="san:vm-7-disk-0", scsi2="san:vm-7-disk-0")) == ["scsi2 is the same disk as scsi1"]
+
+
+def test_archives_of_unrelated_nodes_may_have_the_same_names_for_their_disks():
+    disks, taken = small(scsi1="local:vm-101-disk-1").hardware.disks, {}
+    assert [shared_disks.claim_in_list(disks, taken, line=line) for line in ("line 2", "line 3")] == [{}, {}]
+
+
+def test_sectors_of_another_size_are_refused_wherever_they_are_set():
+    override = "<qemu:property name='logical_block_size' type='unsigned' value='4096'/>"
+    argument = "<qemu:arg value='-global'/><qemu:arg value='scsi-hd.logical_block_size=4096'/>"
+    for vm in (
+        domain("</disk>", "<blockio logical_block_size='4096'/>"),
+        domain("</domain>", f"<qemu:override><qemu:device>{override}</qemu:device></qemu:override>"),
+        domain("</domain>", f"<qemu:commandline>{argument}</qemu:commandline>"),
+        small(args="-set device.scsi0.logical_block_size=4k"),
+    ):
+        assert "would not find its partitions" in " ".join(examined(WithoutDisks(), vm, drop=list(Feature)).refusals)
+    assert "block" not in said(domain("</disk>", "<blockio logical_block_size='512'/>"))
+    assert not small(args="-global scsi-hd.physical_block_size=4096").sector_size_settings
+    xml = libvirt_domain.parse(DOMAIN.replace("</disk>", "<blockio logical_block_size='4096'/></disk>", 1))
+    assert not libvirt_domain.describe(xml, DiskChoice(skipped=["vda"])).sector_size_settings
 
 
 def test_known_losses_say_what_follows_and_no_unknown_value_is_printed():

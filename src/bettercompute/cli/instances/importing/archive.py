@@ -10,14 +10,14 @@ import hashlib
 import re
 import stat
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
 from bettercompute.cli.disk_sources import SourceDisk
 from bettercompute.cli.instances.importing import proxmox_config, proxmox_firewall
-from bettercompute.cli.instances.importing.source import DiskChoice, Drive, SourceVm, refuse_source
+from bettercompute.cli.instances.importing.source import DiskChoice, DiskUser, Drive, SourceVm, refuse_source
 from bettercompute.text import files
 from bettercompute.text.quoting import shown
 
@@ -96,6 +96,10 @@ class Archive:
 
     def reported_addresses(self, mac_address: str) -> list[str]:  # noqa: ARG002 - as in `Source`
         """Return no addresses, because an archive has no guest agent."""
+        return []
+
+    def other_users(self, disks: Sequence[Drive]) -> list[DiskUser]:  # noqa: ARG002 - as in `Source`
+        """Return no users, because an archive knows no other VM."""
         return []
 
     def obstacles(self, choice: DiskChoice, *, locked_by_us: bool) -> list[str]:  # noqa: ARG002 - as in `Source`

@@ -46,7 +46,7 @@ def import_list(file: str, defaults: ImportOptions, settings: ImportSettings, *,
     if found.ignored_columns:
         output.note(lists.describe_ignored_columns(found.ignored_columns))
     imports = [VmImport(row.choices, settings, line=row.line) for row in found.rows]
-    # Maps each UUID, name, MAC address and IP address to the line that uses it, so that duplicates are refused.
+    # Maps each UUID, name, MAC address, IP address and disk to the line that uses it, so that duplicates are refused.
     used_values: dict[str, str] = {}
     for row, vm_import in zip(found.rows, imports, strict=True):
         for fault in row.faults:

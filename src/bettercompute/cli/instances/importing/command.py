@@ -16,7 +16,7 @@ from bettercompute.cli.options import Api, Json, Selector, Why
 __all__: list[str] = []
 
 _DEFAULT_WAIT_MS: Final = 600_000
-_FEATURES: Final = "addresses, firewall, nics, vlan, passthrough, secure-boot, tpm or qemu-args"
+_FEATURES: Final = "addresses, disk-sharing, firewall, nics, vlan, passthrough, secure-boot, tpm or qemu-args"
 
 
 def _option(metavar: str, help_text: str, **more: Any) -> Any:

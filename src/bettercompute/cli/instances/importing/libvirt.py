@@ -8,16 +8,17 @@ from __future__ import annotations
 import contextlib
 import shlex
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from urllib.parse import urlsplit
 from xml.etree.ElementTree import Element
 
 from bettercompute.cli.disk_sources import SourceDisk
-from bettercompute.cli.instances.importing import libvirt_domain
+from bettercompute.cli.instances.importing import libvirt_domain, shared_disks
 from bettercompute.cli.instances.importing.programs import output_of
-from bettercompute.cli.instances.importing.source import DiskChoice, Drive, SourceVm, refuse_source
+from bettercompute.cli.instances.importing.source import DiskChoice, DiskUser, Drive, SourceVm, refuse_source
+from bettercompute.errors import Refused
 
 __all__: list[str] = []
 
@@ -61,10 +62,7 @@ class Libvirt:
     @contextlib.contextmanager
     def opened(self, drive: Drive) -> Iterator[SourceDisk]:
         """Yield a drive as QEMU names it."""
-        name = drive.volume
-        if drive.pool:
-            name = output_of("virsh", "vol-path", f"--pool={drive.pool}", f"--vol={drive.volume}").strip()
-        yield SourceDisk(name=name, format=drive.format, other_files=drive.other_files)
+        yield SourceDisk(name=_location_of(drive), format=drive.format, other_files=drive.other_files)
 
     def reported_addresses(self, mac_address: str) -> list[str]:
         """Return the IP addresses of a NIC according to the guest agent."""
@@ -72,6 +70,27 @@ class Libvirt:
         rows = map(str.split, self._virsh("domifaddr", "--source", "agent", "--full").lower().splitlines())
         wanted_columns = ([mac_address, "ipv4"], [mac_address, "ipv6"])
         return [row[-1].partition("/")[0] for row in rows if row[-3:-1] in wanted_columns]
+
+    def other_users(self, disks: Sequence[Drive]) -> list[DiskUser]:
+        """Return the other domains of this host that use these disks."""
+        own_uuid = self._xml().findtext("uuid")
+        uuids = [uuid for uuid in output_of("virsh", "list", "--all", "--uuid").split() if uuid != own_uuid]
+        # One call reads all domains. It ends with this domain, because virsh reports only the last command's failure,
+        # and another domain may be gone by now.
+        commands = "; ".join(f"dumpxml {uuid}" for uuid in (*uuids, own_uuid))
+        *domains, _ = libvirt_domain.parse(f"<domains>{output_of('virsh', commands)}</domains>")
+        locations = [(disk, _known_location_of(disk)) for disk in disks]
+        users = []
+        for domain in domains:
+            name, is_active = f"the domain {domain.findtext('name')}", domain.get("id", "-1") != "-1"
+            for other in libvirt_domain.attached_disks(domain):
+                other_location = _known_location_of(other)
+                users += [
+                    DiskUser(key=disk.key, name=name, may_write=is_active and not other.is_read_only)
+                    for disk, location in locations
+                    if shared_disks.is_shared(disk, other, locations=(location, other_location))
+                ]
+        return users
 
     def obstacles(self, choice: DiskChoice, *, locked_by_us: bool) -> list[str]:  # noqa: ARG002 - libvirt has no locks
         """Return the reasons why the domain cannot be shut down and kept off."""
@@ -130,6 +149,20 @@ class Libvirt:
     def _dominfo(self) -> dict[str, str]:
         lines = (line.partition(":") for line in self._virsh("dominfo").splitlines())
         return {name: value.strip() for name, _, value in lines}
+
+
+def _location_of(drive: Drive) -> str:
+    if drive.pool:
+        return output_of("virsh", "vol-path", f"--pool={drive.pool}", f"--vol={drive.volume}").strip()
+    return drive.volume
+
+
+def _known_location_of(drive: Drive) -> str:
+    """Return a drive's path, or its name if its pool is not active."""
+    try:
+        return _location_of(drive)
+    except Refused:
+        return f"{drive.pool}/{drive.volume}"
 
 
 def _hardware_differs(current: Element, pending: Element, choice: DiskChoice) -> bool:

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 from xml.etree.ElementTree import Element, ParseError, fromstring
 
-from bettercompute.cli.instances.importing import libvirt_devices, libvirt_elements
+from bettercompute.cli.instances.importing import libvirt_devices, libvirt_elements, sector_sizes
 from bettercompute.cli.instances.importing.libvirt_devices import attribute, parse_number
 from bettercompute.cli.instances.importing.nics import Nic, assign_nic_roles
 from bettercompute.cli.instances.importing.source import (
@@ -90,9 +90,26 @@ def describe(domain: Element, choice: DiskChoice) -> SourceVm:
         generation_id=domain.findtext("genid", ""),
         is_nested=_is_nested(domain),
         timezone=_timezone(domain),
+        sector_size_settings=_sector_size_settings(domain, {key: drives[key] for key in disks}),
         losses=_losses(domain, kept_nics, chipset=devices.chipset, lost_nics=roles.loss),
         warnings=list(_warnings(domain, skipped=[drives[key] for key in drives if key in choice.skipped])),
     )
+
+
+def attached_disks(domain: Element) -> list[Drive]:
+    """Return the disks and CDs of any domain, even of one that cannot be imported."""
+    return [_drive(attribute(disk, "target", "dev"), disk) for disk in domain.findall("devices/disk")]
+
+
+def _sector_size_settings(domain: Element, disks: Mapping[str, Element]) -> list[str]:
+    """Return the settings that give these disks logical sectors of another size than 512 bytes."""
+    keys = [key for key, disk in disks.items() if attribute(disk, "blockio", "logical_block_size", "512") != "512"]
+    settings = [f"logical_block_size of {key}" for key in keys]
+    for_qemu = (element for element in domain.iter() if element.tag.startswith(_QEMU_NAMESPACE))
+    arguments = " ".join(f"{element.get('name', '')} {element.get('value', '')}" for element in for_qemu)
+    if sector_sizes.is_set_by_arguments(arguments, skipped=()):
+        settings.append("logical_block_size in its arguments for QEMU")
+    return settings
 
 
 def _refuse_unsupported(domain: Element) -> None:
@@ -175,6 +192,8 @@ def _drive(key: str, disk: Element) -> Drive:
         format=attribute(disk, "driver", "type", "raw"),
         other_files={_path(layer): attribute(layer, "format", "type") for layer in layers if _path(layer)},
         fault=fault,
+        is_read_only=disk.find("readonly") is not None,
+        is_shareable=disk.find("shareable") is not None,
     )
 
 

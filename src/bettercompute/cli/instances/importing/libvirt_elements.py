@@ -18,7 +18,7 @@ __all__: list[str] = []
 _STORAGE: Final = "(os/nvram|devices/disk)(/source/dataStore|/backingStore)*"
 _PORT: Final = "devices/(serial|console|channel)"
 # Maps a pattern of XML paths to a pattern of their harmless attributes. Harmless means that the instance keeps the
-# setting, that `--drop` handles its loss, or that no guest notices it. `name=value` allows only that value.
+# setting, that its loss is refused elsewhere, or that no guest notices it. `name=value` allows only that value.
 _HARMLESS: Final = {
     "": "type|id",
     "name|uuid|genid|title|description|metadata|devices(/emulator)?|resource(/partition)?": "",
@@ -44,8 +44,8 @@ _HARMLESS: Final = {
     f"{_STORAGE}/(format|source(/host)?)": "type|file|dev|pool|volume|protocol|name|port|index|startupPolicy",
     f"{_STORAGE}(/source)?/auth(/secret)?": "username|type|uuid|usage",
     "devices/disk/driver": "name|type|cache|io|discard|detect_zeroes|iothread",
-    "devices/disk/blockio": "(logical|physical)_block_size=512",
-    "devices/disk/(target|serial|wwn)": "dev|bus|tray",
+    "devices/disk/blockio": "logical_block_size|physical_block_size=512",
+    "devices/disk/(target|serial|wwn|shareable)": "dev|bus|tray",
     "devices/controller": "type=(pci|ide|sata|scsi|usb|virtio-serial)|index|model|ports",
     "devices/controller/(model|target|master|driver)": "name|chassis|chassisNr|port|startport|iothread",
     "devices/interface(/mac|/model|/acpi|/driver|/link)?": "type|address|index|name|state=up",
@@ -69,11 +69,8 @@ _CONSEQUENCES: Final = {
     "sysinfo": "of its SMBIOS values only the UUID is kept",
     "features/hyperv": "it gets Hyper-V's features only as Windows, and then those that the new host offers",
     ".*/link@state=down": "a disconnected NIC will be connected",
-    ".*/blockio@logical_block_size=.*": (
-        "its disks get sectors of 512 bytes, so the guest will not find the partitions of one that has others ({})"
-    ),
     ".*/virtualport": "any firewall rules on its port of a virtual switch are not kept ({})",
-    ".*/(readonly|shareable)": "of a shared or read-only disk, the instance gets a copy of its own that it can write",
+    ".*/readonly": "of a read-only disk, the instance gets a copy of its own that it can write",
 }
 
 

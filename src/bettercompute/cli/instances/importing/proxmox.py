@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import re
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any, Final
 
 from bettercompute.cli.disk_sources import SourceDisk
@@ -14,14 +17,18 @@ from bettercompute.cli.instances.importing import proxmox_config, proxmox_volume
 from bettercompute.cli.instances.importing.programs import TIMEOUT_S, output_of
 from bettercompute.cli.instances.importing.proxmox_config import Config, is_on
 from bettercompute.cli.instances.importing.proxmox_firewall import Firewall
-from bettercompute.cli.instances.importing.source import DiskChoice, Drive, SourceVm, refuse_source
-from bettercompute.errors import Refused
+from bettercompute.cli.instances.importing.source import DiskChoice, DiskUser, Drive, SourceVm, refuse_source
+from bettercompute.errors import Refused, Unavailable
 
 __all__: list[str] = []
 
 # The lock that keeps the VM off after its import. Proxmox allows only certain names, so we borrow `migrate`. The lock
 # `backup` would not do, because it does not survive a reboot.
 _LOCK: Final = "migrate"
+# Each node has the configurations of the whole cluster here. Proxmox's programs would take a second for each guest.
+_NODES: Final = Path("/etc/pve/nodes")
+# Maps the folder of each type of guest to its name in Proxmox's API, and in messages.
+_GUEST_TYPES: Final = {"qemu-server": ("qemu", "VM"), "lxc": ("lxc", "container")}
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +65,17 @@ class Proxmox:
             return [str(address["ip-address"]) for nic in matching_nics for address in nic.get("ip-addresses", ())]
         except TypeError, AttributeError, LookupError:
             raise refuse_source("its guest agent has listed no NICs", "update the agent") from None
+
+    def other_users(self, disks: Sequence[Drive]) -> list[DiskUser]:
+        """Return the cluster's other VMs and containers that use these disks."""
+        locate = functools.cache(proxmox_volumes.location_of)
+        return [
+            DiskUser(key=disk.key, name=name, may_write=not (other.is_read_only or _is_stopped(api_path)))
+            for name, api_path, config in self._other_guests()
+            for other in proxmox_config.attached_disks(config)
+            for disk in disks
+            if proxmox_volumes.is_shared(disk, other, locate=locate)
+        ]
 
     def obstacles(self, choice: DiskChoice, *, locked_by_us: bool) -> list[str]:
         """Return the reasons why the VM cannot be shut down and kept off."""
@@ -122,6 +140,18 @@ class Proxmox:
                 raise self._not_here() from None
             raise
 
+    def _other_guests(self) -> Iterator[tuple[str, str, Config]]:
+        """Yield the name, the path in Proxmox's API and the configuration of each other guest of the cluster."""
+        for folder, (api_type, noun) in _GUEST_TYPES.items():
+            for file in sorted(_NODES.glob(f"*/{folder}/*.conf")):
+                if file.stem == self.vmid or not file.stem.isdecimal():
+                    continue
+                try:
+                    config = proxmox_config.parse(file.read_text(encoding="utf-8", errors="replace"))
+                except FileNotFoundError:  # the guest has just been destroyed or migrated
+                    continue
+                yield f"{noun} {file.stem}", f"/nodes/{file.parent.parent.name}/{api_type}/{file.stem}", config
+
     def _firewall(self) -> Firewall | None:
         path = f"/nodes/localhost/qemu/{self.vmid}/firewall"
         options = {name: str(value).lower() for name, value in _pvesh_get(f"{path}/options").items()}
@@ -162,6 +192,14 @@ class Proxmox:
             return "ignored"
         state = re.search(r"^\s+state (\w+)", resource[1], re.MULTILINE)
         return state[1] if state else "started"
+
+
+def _is_stopped(api_path: str) -> bool:
+    """Return whether a guest is certainly off. It may be running on a node that does not answer."""
+    try:
+        return bool(_pvesh_get(f"{api_path}/status/current").get("status") == "stopped")
+    except Refused, Unavailable:
+        return False
 
 
 def _pvesh_get(path: str, *options: str) -> Any:

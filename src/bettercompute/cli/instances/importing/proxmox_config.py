@@ -15,7 +15,7 @@ from ipaddress import ip_interface
 from typing import Final
 from urllib.parse import unquote
 
-from bettercompute.cli.instances.importing import proxmox_settings
+from bettercompute.cli.instances.importing import proxmox_settings, sector_sizes
 from bettercompute.cli.instances.importing.addresses import single_addresses
 from bettercompute.cli.instances.importing.nics import Nic, NicRoles, assign_nic_roles
 from bettercompute.cli.instances.importing.proxmox_firewall import Firewall
@@ -39,6 +39,8 @@ Config = Mapping[str, str]
 _LINE: Final = re.compile(r"([A-Za-z][\w.-]*):\s*(.*)")
 # In the order in which Proxmox looks for a disk to boot.
 _BUSES: Final = ("ide", "scsi", "virtio", "sata")
+# `rootfs` and `mp0` are a container's.
+_DISK_KEY: Final = re.compile(rf"({'|'.join(_BUSES)}|mp)[0-9]+|rootfs")
 _MAC: Final = re.compile(r"[0-9a-f]{2}(?::[0-9a-f]{2}){5}")
 # A volume that Proxmox manages is named `STORAGE:NAME`, and not by a path.
 _VOLUME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_.-]*:[^/].*")
@@ -135,9 +137,22 @@ def describe(config: Config, choice: DiskChoice, *, firewall: Firewall | None = 
         generation_id=_generation_id(config),
         is_nested=_is_nested(config),
         timezone=_timezone(config),
+        sector_size_settings=_sector_size_settings(config, choice),
         losses=losses,
         warnings=proxmox_settings.lost_setting_warnings(config, left_out=[*choice.skipped, *_passed_through(config)]),
     )
+
+
+def attached_disks(config: Config) -> list[Drive]:
+    """Return the disks of any VM or container, even of one that cannot be imported."""
+    keys = [key for key in config if _DISK_KEY.fullmatch(key)]
+    drives = {key: properties(config[key], default_key="file") for key in keys}
+    return [_drive(key, parts) for key, parts in drives.items() if parts.get("media") != "cdrom"]
+
+
+def _sector_size_settings(config: Config, choice: DiskChoice) -> list[str]:
+    is_set = sector_sizes.is_set_by_arguments(config.get("args", ""), skipped=choice.skipped)
+    return ["logical_block_size in its args"] if is_set else []
 
 
 def _refuse_unsupported(config: Config) -> None:
@@ -316,6 +331,7 @@ def _drive(key: str, parts: Mapping[str, str]) -> Drive:
         volume=volume,
         format=suffix[1] if suffix else parts.get("format", "raw"),
         stated_bytes=_least_bytes(parts.get("size", "")),
+        is_read_only=is_on(parts.get("ro")),
         is_cloud_init=_CLOUD_INIT.search(volume) is not None,
         fault="" if is_managed else f"it names {shown(volume)}, which is no volume of Proxmox's storage",
     )

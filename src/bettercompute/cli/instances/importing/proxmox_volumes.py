@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
 from bettercompute.cli.disk_sources import SourceDisk
+from bettercompute.cli.instances.importing import shared_disks
 from bettercompute.cli.instances.importing.programs import output_of
 from bettercompute.cli.instances.importing.source import Drive
 from bettercompute.errors import Refused, Unavailable
@@ -44,6 +45,28 @@ def open_volume(drive: Drive, *, vmid: str) -> Iterator[SourceDisk]:
         # This fails if the VM was started meanwhile. A volume that stays active does no harm.
         with contextlib.suppress(Refused, Unavailable):
             _call_storage("deactivate", drive.volume)
+
+
+def is_shared(drive: Drive, other: Drive, *, locate: Callable[[Drive], str]) -> bool:
+    """Return whether two drives are one disk that can change, even if one names it by a path or another storage.
+
+    `locate` is `location_of`, with the caller's cache.
+    """
+    if drive.volume == other.volume:
+        return shared_disks.is_shared(drive, other, locations=(drive.volume, other.volume))
+    # `pvesm` is too slow to be asked about each volume of a cluster.
+    has_same_name = re.split("[:/]", drive.volume)[-1] == re.split("[:/]", other.volume)[-1]
+    if not (has_same_name or other.volume.startswith("/")):
+        return False
+    return shared_disks.is_shared(drive, other, locations=(locate(drive), locate(other)))
+
+
+def location_of(drive: Drive) -> str:
+    """Return a drive's path, or its name if this node does not have its storage."""
+    try:
+        return drive.volume if drive.fault else _path_of(drive.volume)
+    except Refused:
+        return drive.volume
 
 
 def _path_of(volume: str) -> str:

@@ -16,10 +16,18 @@ from pathlib import Path
 from typing import Any, Final
 
 from bettercompute.cli.disk_sources import SourceDisk, read_source, size_of_source
-from bettercompute.cli.instances.importing import addresses, data_sizes, nics, seed_addresses, seeds
+from bettercompute.cli.instances.importing import (
+    addresses,
+    data_sizes,
+    nics,
+    sector_sizes,
+    seed_addresses,
+    seeds,
+    shared_disks,
+)
 from bettercompute.cli.instances.importing.choices import ImportOptions
 from bettercompute.cli.instances.importing.records import ImportRecord
-from bettercompute.cli.instances.importing.source import Drive, Feature, Source, SourceVm, refuse_source
+from bettercompute.cli.instances.importing.source import DiskUser, Drive, Feature, Source, SourceVm, refuse_source
 from bettercompute.cli.instances.options import drop_unset_fields, none_as_empty
 from bettercompute.errors import Refused, Unavailable
 from bettercompute.protocol import messages
@@ -32,6 +40,7 @@ __all__: list[str] = []
 _VARIABLES_BYTES_MAX: Final = 16 << 20
 _VOLUME_BYTES_MIN: Final = 1 << 20
 _NAME_LENGTH_MAX: Final = 63
+_OTHER_SECTORS: Final = "an instance has only sectors of 512 bytes, in which the guest would not find its partitions"
 _LOCAL_TIME: Final = Path("/etc/localtime")
 
 
@@ -53,12 +62,17 @@ class Review:
     has_seed: bool = False
     addresses: list[str] = field(default_factory=list)
     """The IP addresses that the VM keeps. Empty: none is known."""
+    disk_users: list[DiskUser] = field(default_factory=list)
+    """The other guests that use its disks."""
 
     def examine(self) -> dict[str, Any] | None:
         """Note all findings, and return the request that reserves the instance. None: the boot disk is unreadable."""
         vm, choices, hardware = self.vm, self.choices, self.vm.hardware
         self.warnings += vm.warnings
         self._report_lost_features()
+        for setting in vm.sector_size_settings:
+            fix = "move the data to a disk with sectors of 512 bytes, and remove that setting"
+            self.refusals.append(f"it has a {setting}, and {_OTHER_SECTORS}: {fix}")
         for drive in hardware.disks:
             with self._recording_refusal(drive):
                 self._measure(drive)
@@ -80,6 +94,21 @@ class Review:
             return None
         return self._request(sizes, devices, seed, secure_boot=secure_boot, timezone=timezone)
 
+    def examine_sharing(self, in_list: Mapping[str, str]) -> None:
+        """Refuse each shared disk, or only warn of it if an option accepts a copy.
+
+        `in_list` describes the disks that earlier rows of a list have too, by their keys.
+        """
+        disks = self.vm.hardware.disks
+        self.disk_users = self.source.other_users(disks)
+        for key, sharing in {**in_list, **shared_disks.describe_sharing(disks, self.disk_users)}.items():
+            if Feature.DISK_SHARING in self.choices.drop:
+                self.warnings.append(f"{sharing}, and the instance gets a copy of its own")
+            else:
+                other_fix = "" if key == disks[0].key else f", or leave it out with --skip-disk {key}"
+                fix = f"give --drop {Feature.DISK_SHARING} for a copy that only this instance sees{other_fix}"
+                self.refusals.append(f"{sharing}, and instances cannot share a disk: {fix}")
+
     def hardware_changes(self) -> list[str]:
         """Return what changes for every imported guest. It is no warning, because nothing can be done about it."""
         return [
@@ -92,6 +121,7 @@ class Review:
     def examine_shutdown(self, record: ImportRecord, *, is_due: bool) -> None:
         """Record the obstacles to `--finish`: as refusals if the shutdown `is_due` now, otherwise as warnings."""
         obstacles = self.source.obstacles(self.choices.disk_choice, locked_by_us=record.is_locked)
+        obstacles += shared_disks.writer_obstacles(self.disk_users)
         if is_due:
             self.refusals += obstacles
         else:
@@ -268,6 +298,9 @@ class Review:
         with self.opened(drive) as disk:
             size_bytes = asyncio.run(size_of_source(disk))
             if drive.key not in self.copy_bytes:
+                if asyncio.run(sector_sizes.is_partitioned_for_4096(disk)):
+                    problem = f"it is partitioned for sectors of 4096 bytes, and {_OTHER_SECTORS}"
+                    raise refuse_source(problem, "move the data to a disk with sectors of 512 bytes")
                 self.copy_bytes[drive.key] = asyncio.run(data_sizes.copy_bytes(disk, size_bytes=size_bytes))
         if size_bytes < _VOLUME_BYTES_MIN and drive is not self.vm.hardware.disks[0]:
             problem = f"it has {format_size(size_bytes)}, and a volume needs {format_size(_VOLUME_BYTES_MIN)}"

@@ -32,6 +32,7 @@ class Feature(StrEnum):
     TPM = "tpm"
     QEMU_ARGS = "qemu-args"
     ADDRESSES = "addresses"
+    DISK_SHARING = "disk-sharing"
 
 
 SECURE_BOOT_ON_PC: Final = "Secure Boot on the chipset i440fx, which cannot protect it"
@@ -62,6 +63,21 @@ class Drive:
     """The configuration marks it as the cloud-init drive. Any other CD may turn out to be one too."""
     fault: str = ""
     """Why the import must not open it, as a clause for an error message. Empty: it may be opened."""
+    is_read_only: bool = field(default=False, compare=False)
+    is_shareable: bool = field(default=False, compare=False)
+    """The configuration lets several VMs write to it at once."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DiskUser:
+    """Another VM, or a container, that uses a disk of the source."""
+
+    key: str
+    """The source's key for the disk."""
+    name: str
+    """What messages call it, such as `VM 102`."""
+    may_write: bool
+    """It has write access, and is not certainly off."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,6 +127,8 @@ class SourceVm:
     """Its CPU may have VMX or SVM."""
     timezone: str | None = ""
     """The time zone of its hardware clock. Empty: UTC. None: that of its host."""
+    sector_size_settings: Sequence[str] = ()
+    """The settings that give its disks logical sectors of another size than 512 bytes."""
     losses: Mapping[Feature, str] = field(default_factory=dict)
     """A description of each feature that the import would lose, such as `a TPM`."""
     warnings: Sequence[str] = ()
@@ -168,6 +186,9 @@ class Source(Protocol):
 
     def reported_addresses(self, mac_address: str) -> list[str]:
         """Return the IP addresses of a NIC according to the guest agent."""
+
+    def other_users(self, disks: Sequence[Drive]) -> list[DiskUser]:
+        """Return the platform's other guests that use these disks. Disks that no guest can write do not count."""
 
     def obstacles(self, choice: DiskChoice, *, locked_by_us: bool) -> list[str]:
         """Return the reasons why the VM cannot be shut down and kept off, each as `PROBLEM: FIX`."""

@@ -27,7 +27,16 @@ from bettercompute.cli.disk_sources import SourceDisk
 from bettercompute.cli.exit_codes import exit_code_of
 from bettercompute.cli.instances import system_notes, transfers, views
 from bettercompute.cli.instances.changes import SETTLED, wait_for_each
-from bettercompute.cli.instances.importing import answers, cutover, downtime, hangups, records, twins, way_back
+from bettercompute.cli.instances.importing import (
+    answers,
+    cutover,
+    downtime,
+    hangups,
+    records,
+    shared_disks,
+    twins,
+    way_back,
+)
 from bettercompute.cli.instances.importing.choices import ImportOptions, parse_source
 from bettercompute.cli.instances.importing.outcomes import Outcome, Progress
 from bettercompute.cli.instances.importing.records import ImportRecord
@@ -88,7 +97,7 @@ class VmImport:
     def reserve(self, taken: dict[str, str]) -> None:
         """Check the source, and reserve its instance.
 
-        `taken` maps each UUID, name, MAC address and IP address of a list's earlier rows to the line that has it.
+        `taken` maps each UUID, name, MAC address, IP address and disk of a list's earlier rows to the line that has it.
         """
         with self._recording_errors():
             if self._settings.back:
@@ -239,6 +248,7 @@ class VmImport:
         self.is_down = (record.is_switching or record.shutdown_timed_out) and source.is_off()
         review = Review(source, vm, choices, record.backing_files, copy_bytes=self._copy_bytes)
         request = review.examine()
+        review.examine_sharing(shared_disks.claim_in_list(vm.hardware.disks, taken, line=f"line {self.outcome.line}"))
         if not record.instance_id:
             self._report_reused_name(review)
         for unique in _unique_values(request or {}):
@@ -467,6 +477,8 @@ class VmImport:
                 with cutover.check_source_stays_off(source, [disk.name for disk in disks.values()]):
                     self._copy_pass(review, disks, instance, last=True)
                     self._wait_for(instance, _has_created_disks)
+                    if review.disk_users:
+                        shared_disks.check_no_writer(source, review.vm.hardware.disks)
         with self._warning_on_error("the instance may be running: do not start the source, and repeat the command"):
             instance = self._finish(instance["instance_id"], is_off=source.is_off, start=not record.stays_stopped)
             return instance if _is_complete(instance) else self._wait_for(instance, _is_complete)
