@@ -3,11 +3,15 @@
 test_attachments.py has migrations, transfers and restores of the database.
 """
 
+from base64 import b64encode
 from decimal import Decimal
 
 import pytest
 
-from tests.instances.shop import api_context, at, context, folder, shop, store  # noqa: F401 - fixtures
+from bettercompute.protocol import capabilities, messages
+from bettercompute.store import instances, nodes
+from tests.instances.reporting_plane import status
+from tests.instances.shop import CLAIMS, api_context, at, context, folder, shop, store  # noqa: F401 - fixtures
 
 # ruff: noqa: F811 - fixtures
 
@@ -71,3 +75,62 @@ async def test_only_a_rebuild_that_the_host_may_have_finished_adds_its_licence(s
     await shop.ask("POST", "instances/web/rebuild", {"image": "demo"}, who="acme")
     assert await licences_of(shop, "web") == ["windows"]
     assert "cannot name a licence" in await shop.refused("PATCH", "prices", {"licences": {"*": "1"}})
+
+
+async def replace_panel(shop, digit, **fields):
+    image = {"name": "panel", "url": f"https://images.invalid/{digit}", "sha256": digit * 64, "format": "raw"}
+    await shop.ask("POST", "images", image | {"replace": True, **fields})
+
+
+@pytest.mark.parametrize("licences", [["windows"], []])
+async def test_an_undone_replacement_brings_back_the_system_and_the_licences(shop, licences):
+    await replace_panel(shop, "c", os="windows", licences=licences)
+    await replace_panel(shop, "c", title="The same file")
+    back = await shop.ask("POST", "images/panel/rollback")
+    assert (back["sha256"], back["os"], back["licences"]) == ("b" * 64, "", ["panel"])
+    await shop.order("web", image="panel")
+    assert await licences_of(shop, "web") == ["panel"]
+
+
+@pytest.mark.parametrize(("is_refreshed", "licences"), [(True, ["windows"]), (False, ["panel"])])
+async def test_a_corrected_licence_outlasts_only_the_rollback_of_a_refresh(shop, is_refreshed, licences):
+    def source(digit):
+        urls = {"url": "https://images.invalid/latest", "checksums_url": "https://images.invalid/SHA256SUMS"}
+        return {"source": urls | {"published_hash": digit * 64}} if is_refreshed else {}
+
+    for digit in "cd":
+        await replace_panel(shop, digit, **source(digit))
+    await replace_panel(shop, "d", licences=["windows"], **source("d"))
+    assert (await shop.ask("POST", "images/panel/rollback"))["licences"] == licences
+
+
+async def test_a_previous_build_is_stored_as_release_0_5_0_reads_and_writes_it(shop):
+    await replace_panel(shop, "c", licences=["windows"])
+    assert not await shop.database.query("SELECT name FROM images WHERE previous ?| ARRAY['os', 'licences']")
+    await shop.database.query("UPDATE images SET previous_system = NULL")
+    back = await shop.ask("POST", "images/panel/rollback")
+    assert (back["sha256"], back["licences"]) == ("b" * 64, ["windows"])
+
+
+@pytest.mark.parametrize(
+    ("on_host", "image", "licences"), [(0, "panel", ["panel"]), (1, "windows", ["windows"]), (2, "demo", [])]
+)
+async def test_a_cancel_returns_to_the_reinstall_that_the_host_has_finished(shop, on_host, image, licences):
+    async with shop.database.transaction() as transaction:
+        claims = capabilities.labels([*CLAIMS, capabilities.INSTANCE_REBUILD_CANCEL])
+        await nodes.change_labels(transaction, node_id="h1", source=nodes.SYSTEM, wanted=claims)
+    web = await shop.order("web", image="panel", node_id="h1", user_data="b2xk")
+    specs = [(await instances.get(shop.database, web)).entry]
+    for name in ("windows", "demo", "panel"):
+        request = {"image": name, "hostname": name, "user_data": b64encode(name.encode()).decode()}
+        await shop.ask("POST", "instances/web/rebuild", request, who="acme")
+        specs.append((await instances.get(shop.database, web)).entry)
+    await shop.ask("POST", "instances/web/rebuild/cancel", who="acme")
+    entry, kept = (await instances.get(shop.database, web)).entry, specs[on_host]
+    cancelled = status(entry, messages.INSTANCE_STATE_FAILED, reason="rebuild-cancelled", rebuilds=kept.rebuilds)
+    await shop.signs("h1", cancelled, at_ms=shop.now_ms)
+
+    entry = (await instances.get(shop.database, web)).entry
+    assert (entry.rebuilding, entry.image.name, entry.licences) == (False, image, licences)
+    assert (entry.rebuilds, entry.hostname, entry.user_data_ref) == (kept.rebuilds, kept.hostname, kept.user_data_ref)
+    assert len(await shop.database.query(f"SELECT FROM secrets WHERE name LIKE '%{web}%'")) == 1

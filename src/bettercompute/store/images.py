@@ -41,6 +41,8 @@ class Build:
     catalog: str
     title: str
     default_user: str
+    os: str
+    licences: Sequence[str]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -152,8 +154,12 @@ async def insert(queries: Queries, image: NewImage) -> bool:
     values = {name: getattr(image, name) for name in NewImage.__dataclass_fields__}
     values["volumes"] = [volume.SerializeToString() for volume in image.volumes]
     values["labels"] = json_columns.encode(dict(image.labels))
+    values["previous_system"] = None
     if (previous := image.previous) is not None:
-        values["previous"] = json.dumps(asdict(previous) | {"sha256": previous.sha256.hex()})
+        fields = asdict(previous) | {"sha256": previous.sha256.hex()}
+        # These have a column of their own, because release 0.5.0 fails on an unknown key in `previous`.
+        values["previous_system"] = json.dumps({name: fields.pop(name) for name in ("os", "licences")})
+        values["previous"] = json.dumps(fields)
     return await queries.fetch_one("images.insert", **values) is not None
 
 
@@ -282,10 +288,12 @@ async def levels_by_image_name(queries: Queries, sha256: bytes) -> dict[str, int
 
 def _image(row: Row) -> Image:
     volumes = tuple(map(messages.InstanceVolume.FromString, row["volumes"]))
-    previous = None
+    columns = dict[str, Any](row)
+    previous, previous_system = None, columns.pop("previous_system")
     if row["previous"] is not None:
         # A field that is missing from the stored previous build takes the value of the current build.
         fields = {name: row[name] for name in Build.__dataclass_fields__} | json.loads(row["previous"])
-        previous = Build(**fields | {"sha256": bytes.fromhex(fields["sha256"])})
+        fields |= json.loads(previous_system or "{}")
+        previous = Build(**fields | {"sha256": bytes.fromhex(fields["sha256"]), "licences": tuple(fields["licences"])})
     decoded = {"volumes": volumes, "previous": previous, "labels": json_columns.decode(row["labels"])}
-    return Image(**dict[str, Any](row, **decoded, licences=tuple(row["licences"])))
+    return Image(**dict(columns, **decoded, licences=tuple(row["licences"])))

@@ -29,7 +29,7 @@ from bettercompute.services.machines.requests import RAMDISK_IMAGE
 from bettercompute.store import image_copies as stored_copies
 from bettercompute.store import images, instances, machines, nodes
 from bettercompute.store.database import Queries, Transaction
-from bettercompute.store.images import Image, NewImage
+from bettercompute.store.images import Build, Image, NewImage
 from bettercompute.store.instances import Instance, Scope
 from bettercompute.text.quoting import shown
 from bettercompute.vms.backups.backup_store import origin_of
@@ -159,8 +159,23 @@ def _as_successor_of(before: Image, image: NewImage) -> NewImage:
     """Return a replacement image with the previous build and the rejected hash of the image that it replaces."""
     return dataclasses.replace(
         image,
-        previous=before.previous if before.sha256 == image.sha256 else before.build,
+        previous=_corrected_previous(before, image) if before.sha256 == image.sha256 else before.build,
         rejected_hash="" if before.rejected_hash == image.published_hash else before.rejected_hash,
+    )
+
+
+def _corrected_previous(before: Image, image: NewImage) -> Build | None:
+    """Return the previous build after the current file was added again, perhaps with another `os` or other licences.
+
+    Builds from one source are the same product, so such a correction applies to both.
+    """
+    previous = before.previous
+    if previous is None or not previous.source_url or previous.source_url != before.source_url:
+        return previous
+    return dataclasses.replace(
+        previous,
+        os=image.os if previous.os == before.os else previous.os,
+        licences=image.licences if previous.licences == before.licences else previous.licences,
     )
 
 
@@ -176,7 +191,7 @@ async def mark_checked(transaction: Transaction, name: str, *, published_hash: s
 
 
 async def roll_back(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> None:
-    """Make the previous build current again, with its source URL.
+    """Make the previous build current again, with its source URL, `os` and licences.
 
     Refreshes skip the rejected build from now on. Only `add` can bring it back.
     """
@@ -192,7 +207,9 @@ async def roll_back(context: ServiceContext, transaction: Transaction, name: str
     await images.add_build(transaction, image, rolled_back=True)
     await images.delete(transaction, name)
     await images.insert(transaction, restored)
-    details = {"sha256": previous.sha256.hex(), "replaced_sha256": image.sha256.hex()}
+    details: dict[str, object] = {"sha256": previous.sha256.hex(), "replaced_sha256": image.sha256.hex()}
+    if (previous.os, previous.licences) != (image.os, image.licences):
+        details |= {"os": previous.os, "licences": list(previous.licences)}
     await context.record(transaction, actor=asked_by, action="image.rollback", target=f"image/{name}", details=details)
 
 

@@ -1,6 +1,7 @@
 """Keep an instance's former spec during a rebuild, so that the rebuild can be cancelled.
 
 Two specs are stored until the host confirms the outcome: `before` the rebuild, and as `asked` by the rebuild request.
+So is the spec of each unconfirmed rebuild that a later one has `replaced`, because the host may have finished it.
 `vms.rebuilds` has the rules.
 
 A *rebuild* replaces the root disk. `entry` is an instance's spec, and `held` is the stored instance, read under its
@@ -12,6 +13,7 @@ the host made the root disk.
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Final
 
 from bettercompute.protocol import messages
 from bettercompute.services.context import ServiceContext
@@ -30,6 +32,9 @@ from bettercompute.vms.sections import Learned
 from bettercompute.vms.states import State
 
 __all__: list[str] = []
+
+# Each stored spec keeps its user data and its image, and a customer can go on requesting while the host is offline.
+_REPLACED_MAX: Final = 16
 
 
 async def save_previous_spec(transaction: Transaction, held: Instance, *, asked: messages.InstanceSpec) -> None:
@@ -52,7 +57,10 @@ async def save_previous_spec(transaction: Transaction, held: Instance, *, asked:
     else:  # the earlier rebuild was stored without its `asked` spec
         before = rebuilds.extract_undo_fields(stored_before, rebuilds=stored_before.rebuilds)
     licences.add_image_licences(asked, before=held.entry)  # so that a cancellation can tell which this request added
-    await stored.remember(transaction, before, asked=asked)
+    replaced = []
+    if held.entry.rebuilding:
+        replaced = [*await stored.replaced(transaction, asked.instance_id), held.entry][-_REPLACED_MAX:]
+    await stored.remember(transaction, before, asked=asked, replaced=replaced)
 
 
 async def cancel(transaction: Transaction, entry: messages.InstanceSpec, held: Instance, *, host_decides: bool) -> None:
@@ -101,8 +109,11 @@ async def finish_or_revert_from_report(
 
 async def delete_unused_secrets(transaction: Transaction, entry: messages.InstanceSpec) -> None:
     """Delete the user data and passwords that neither the spec nor the cancel of its rebuild needs."""
-    before = await stored.before(transaction, entry.instance_id) if entry.rebuilding else None
-    refs = [ref for spec in (entry, before or entry) for ref in entries.secret_refs(spec)]
+    specs = [entry]
+    if entry.rebuilding:
+        specs.append(await stored.before(transaction, entry.instance_id) or entry)
+        specs += await stored.replaced(transaction, entry.instance_id)
+    refs = [ref for spec in specs for ref in entries.secret_refs(spec)]
     await instance_secrets.delete(transaction, instance_id=entry.instance_id, keep=refs)
 
 
@@ -130,6 +141,12 @@ async def _reverted_spec(transaction: Transaction, item: Learned) -> messages.In
     if before is not None and rebuild_on_host > before.rebuilds:
         # An earlier rebuild has succeeded after all, just before this one was requested.
         snapshots.drop_all(spec)
+        replaced = await stored.replaced(transaction, spec.instance_id)
+        finished = next((earlier for earlier in replaced if earlier.rebuilds == rebuild_on_host), None)
+        if finished is not None and asked is not None:
+            rebuilds.undo(spec, before=finished, asked=asked)
+            licences.reset_to_finished_rebuild(spec, asked=asked)
+            return spec
         before = asked = None
     rebuilds.undo(spec, before=before or rebuilds.extract_undo_fields(spec, rebuilds=rebuild_on_host), asked=asked)
     # Without `asked`, the remaining disk's source is unknown. It may be a backup that ran under another instance id,

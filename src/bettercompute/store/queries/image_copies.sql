@@ -49,7 +49,9 @@ WITH due AS (
            OR EXISTS (SELECT FROM instances i
                        WHERE i.state <> 'deleted'
                          AND (position(convert_to(named.url, 'UTF8') IN i.entry) > 0
-                              OR position(convert_to(named.url, 'UTF8') IN i.before_rebuild) > 0))) AS is_named
+                              OR position(convert_to(named.url, 'UTF8') IN i.before_rebuild) > 0
+                              OR EXISTS (SELECT FROM unnest(i.replaced_rebuilds) replaced
+                                          WHERE position(convert_to(named.url, 'UTF8') IN replaced) > 0)))) AS is_named
     FROM image_copies c, LATERAL (SELECT 'image:' || encode(c.sha256, 'hex') AS url) named
    WHERE NOT c.doomed AND c.try_at <= compute_now() AND c.store NOT IN (SELECT name FROM stores WHERE scan_due)
    ORDER BY c.try_at LIMIT :page_size

@@ -4,11 +4,12 @@
 -- other: the primary key decides between two requests for one name
 INSERT INTO images (name, owner, url, sha256, format, firmware, disk_bytes, created_by, backup_of, size_bytes, volumes,
                     mdadm, origin_sha256, title, default_user, x86_level, source_url, checksums_url, catalog,
-                    published_hash, rejected_hash, previous, os, licences, cloud_init, labels, origin_name, quota_exempt)
+                    published_hash, rejected_hash, previous, os, licences, cloud_init, labels, origin_name, quota_exempt,
+                    previous_system)
 VALUES (:name, :owner, :url, :sha256, :format, :firmware, :disk_bytes, :created_by, :backup_of, :size_bytes,
         :volumes::bytea[], :mdadm, :origin_sha256, :title, :default_user, :x86_level, :source_url, :checksums_url,
         :catalog, :published_hash, :rejected_hash, :previous::text::jsonb, :os, :licences::text[], :cloud_init,
-        :labels::text::jsonb, :origin_name, :quota_exempt)
+        :labels::text::jsonb, :origin_name, :quota_exempt, :previous_system::text::jsonb)
 ON CONFLICT (name) DO NOTHING RETURNING name;
 
 -- name: images.backdate
@@ -20,7 +21,7 @@ UPDATE images SET created_at = at_ms(:created_at_ms) WHERE name = :name;
 SELECT name, owner, url, sha256, format, firmware, disk_bytes, created_by, to_ms(created_at) AS created_at_ms,
        backup_of, size_bytes, volumes, mdadm, origin_sha256, title, default_user, x86_level, source_url, checksums_url,
        catalog, published_hash, rejected_hash, previous::text, to_ms(coalesce(checked_at, created_at)) AS checked_at_ms,
-       os, licences, cloud_init, labels::text, origin_name, quota_exempt
+       os, licences, cloud_init, labels::text, origin_name, quota_exempt, previous_system::text
   FROM images WHERE name = :name;
 
 -- name: images.default_users
@@ -37,7 +38,7 @@ SELECT name FROM images WHERE name = :name FOR KEY SHARE;
 SELECT name, owner, url, sha256, format, firmware, disk_bytes, created_by, to_ms(created_at) AS created_at_ms,
        backup_of, size_bytes, volumes, mdadm, origin_sha256, title, default_user, x86_level, source_url, checksums_url,
        catalog, published_hash, rejected_hash, previous::text, to_ms(coalesce(checked_at, created_at)) AS checked_at_ms,
-       os, licences, cloud_init, labels::text, origin_name, quota_exempt
+       os, licences, cloud_init, labels::text, origin_name, quota_exempt, previous_system::text
   FROM images
  WHERE name = ANY (ARRAY (
    (SELECT name FROM images
@@ -62,7 +63,7 @@ SELECT name, owner, url, sha256, format, firmware, disk_bytes, created_by, to_ms
 SELECT name, owner, url, sha256, format, firmware, disk_bytes, created_by, to_ms(created_at) AS created_at_ms,
        backup_of, size_bytes, volumes, mdadm, origin_sha256, title, default_user, x86_level, source_url, checksums_url,
        catalog, published_hash, rejected_hash, previous::text, to_ms(coalesce(checked_at, created_at)) AS checked_at_ms,
-       os, licences, cloud_init, labels::text, origin_name, quota_exempt
+       os, licences, cloud_init, labels::text, origin_name, quota_exempt, previous_system::text
   FROM images
  WHERE backup_of = :instance_id
    AND (:of_any_owner::boolean OR owner = coalesce((SELECT i.owner FROM instances i WHERE i.instance_id = :instance_id), owner))
@@ -108,7 +109,7 @@ SELECT url FROM images
 SELECT name, owner, url, sha256, format, firmware, disk_bytes, created_by, to_ms(created_at) AS created_at_ms,
        backup_of, size_bytes, volumes, mdadm, origin_sha256, title, default_user, x86_level, source_url, checksums_url,
        catalog, published_hash, rejected_hash, previous::text, to_ms(coalesce(checked_at, created_at)) AS checked_at_ms,
-       os, licences, cloud_init, labels::text, origin_name, quota_exempt
+       os, licences, cloud_init, labels::text, origin_name, quota_exempt, previous_system::text
   FROM images WHERE backup_of IS NULL ORDER BY name;
 
 -- name: images.add_build

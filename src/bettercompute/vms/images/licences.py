@@ -81,6 +81,14 @@ def drop_licences_of_replaced_rebuilds(
     set_licences(entry, [name for name in entry.licences if name not in never_installed])
 
 
+def reset_to_finished_rebuild(entry: messages.InstanceSpec, *, asked: messages.InstanceSpec) -> None:
+    """Keep the licences of an earlier rebuild that the host has finished, and those added since the last request.
+
+    `asked` is the spec that the last rebuild's request wrote, and `entry` has that rebuild undone.
+    """
+    set_licences(entry, [name for name in entry.licences if name not in asked.licences])
+
+
 def _record_sold_of_import(spec: messages.InstanceSpec, *, before: messages.InstanceSpec) -> None:
     """Record an imported instance's sold licences when they first change, because it has no image that shows them."""
     is_ordered_import = bool(spec.reference) and imports.has_imported_root_disk(before)
