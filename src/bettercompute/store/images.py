@@ -296,4 +296,4 @@ def _image(row: Row) -> Image:
         fields |= json.loads(previous_system or "{}")
         previous = Build(**fields | {"sha256": bytes.fromhex(fields["sha256"]), "licences": tuple(fields["licences"])})
     decoded = {"volumes": volumes, "previous": previous, "labels": json_columns.decode(row["labels"])}
-    return Image(**dict(columns, **decoded, licences=tuple(row["licences"])))
+    return Image(**dict[str, Any](columns, **decoded, licences=tuple(row["licences"])))
