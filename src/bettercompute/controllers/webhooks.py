@@ -74,8 +74,7 @@ class WebhooksController:
             for webhook_id, (sender, task) in self._senders.items()
             if task.done() or (sender.is_outdated and not sender.is_posting)
         ]
-        if stale:
-            await self._stop_senders(stale)
+        if await self._stop_senders(stale):
             return True  # the stopped senders have stored their cursors, so read the webhooks again
         for webhook_id, webhook in wanted.items():
             if webhook_id not in self._senders:
@@ -92,6 +91,11 @@ class WebhooksController:
     async def stop(self) -> None:
         """Stop the senders and give up the leader lease. If the database does not answer, it expires instead."""
         await self._stop_senders(list(self._senders))
+        still_storing = [task for _, task in self._senders.values()]
+        self._senders.clear()
+        for task in still_storing:
+            task.cancel()
+        await asyncio.gather(*still_storing, return_exceptions=True)
         if self._is_leader():
             with contextlib.suppress(BetterComputeError, OSError):
                 async with asyncio.timeout(_SHUTDOWN_TIMEOUT_S):
@@ -108,13 +112,22 @@ class WebhooksController:
     def _is_leader(self) -> bool:
         return self._service.context.world.clock.monotonic_ms() < self._lease_ends_ms
 
-    async def _stop_senders(self, webhook_ids: list[str]) -> None:
-        stopping = [self._senders.pop(webhook_id) for webhook_id in webhook_ids]
-        for sender, task in stopping:
-            # A sender that is already closing is storing its cursor. Cancelling it would repeat its last events.
+    async def _stop_senders(self, webhook_ids: list[str]) -> bool:
+        """Stop senders, and forget those that end soon. Return whether any has.
+
+        A sender that is still storing its cursor stays listed, because a successor would repeat its last events.
+        """
+        if not webhook_ids:
+            return False
+        stopping = {webhook_id: self._senders[webhook_id] for webhook_id in webhook_ids}
+        for sender, task in stopping.values():
             if not sender.is_closing:
                 task.cancel()
-        await asyncio.gather(*(task for _, task in stopping), return_exceptions=True)
+        ended, _pending = await asyncio.wait([task for _, task in stopping.values()], timeout=_SHUTDOWN_TIMEOUT_S)
+        for webhook_id, (_, task) in stopping.items():
+            if task in ended:
+                del self._senders[webhook_id]
+        return bool(ended)
 
 
 class _Superseded(Exception):
@@ -167,8 +180,7 @@ class _Sender:
                 self._receiver.close()
             if self._unstored_deliveries:
                 with contextlib.suppress(_Superseded, BetterComputeError, OSError):
-                    async with asyncio.timeout(_SHUTDOWN_TIMEOUT_S):
-                        await self._store_cursor()
+                    await self._store_cursor()
 
     async def _send_page(self) -> None:
         async with self._connections:

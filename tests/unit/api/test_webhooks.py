@@ -17,6 +17,7 @@ from bettercompute.services.doctor.finding import Level
 from bettercompute.services.doctor.webhooks import check_delivery
 from bettercompute.services.secrets import sealing
 from bettercompute.services.secrets.stored import SecretStore
+from bettercompute.services.webhooks import receiver as receiving
 from bettercompute.services.webhooks import service
 from bettercompute.services.webhooks.receiver import Egress
 from bettercompute.store import channels, outbox, retention
@@ -225,8 +226,10 @@ async def test_a_change_waits_for_the_open_request(admin, database, receiver, se
         return await record_progress(*arguments, **options)
 
     monkeypatch.setattr(sending.webhooks, "record_progress", record_slowly)
+    monkeypatch.setattr(sending, "_SHUTDOWN_TIMEOUT_S", 0.01)  # storing takes longer than the controller waits
+    monkeypatch.setattr(receiving, "_ATTEMPT_S", 600)  # the request stays open until the test answers it
     answered = threading.Event()
-    receiver.answer = lambda *_: answered.wait(30) and 200
+    receiver.answer = lambda *_: answered.wait(600) and 200
     await add(admin, receiver)
     await publish(database, 2)
     with Receiver() as other:
