@@ -1,6 +1,7 @@
 """No answer, log line, event, audit entry or stored answer quotes a field that the models mark as secret."""
 
 import hashlib
+import hmac
 import json
 import re
 
@@ -189,8 +190,10 @@ async def test_the_stored_digest_of_a_request_with_a_secret_needs_the_bearer(sho
     first = await shop.http.post("/v1/machines", content=body, headers=headers)
     assert first.is_success, first.text
     plain = hashlib.sha256(b"/v1/machines\0" + body.encode()).digest()
-    assert [row["request_sha256"] == plain for row in await shop.database.query("SELECT * FROM idempotency_keys")] == [
-        False
-    ]
-    await shop.database.query("UPDATE idempotency_keys SET request_sha256 = $1", plain)  # as 0.3.0 has stored it
-    assert (await shop.http.post("/v1/machines", content=body, headers=headers)).json() == first.json()
+    with_target = hashlib.sha256(b'["POST", "/v1/machines", ""]\0' + body.encode()).digest()
+    [row] = await shop.database.query("SELECT request_sha256 FROM idempotency_keys")
+    assert row["request_sha256"] == hmac.digest(with_target, headers["authorization"].encode(), "sha256")
+    stored_by_release = {"0.3.0": plain, "0.5.0": hmac.digest(plain, headers["authorization"].encode(), "sha256")}
+    for release, digest in stored_by_release.items():
+        await shop.database.query("UPDATE idempotency_keys SET request_sha256 = $1", digest)
+        assert (await shop.http.post("/v1/machines", content=body, headers=headers)).json() == first.json(), release

@@ -3,6 +3,7 @@
 # No `from __future__ import annotations`: FastAPI cannot resolve postponed annotations on callable objects.
 import hashlib
 import hmac
+import json
 from collections.abc import Awaitable, Callable
 from typing import Annotated, Generic, TypeVar
 
@@ -52,24 +53,33 @@ class _Once:
     ) -> _Shape:
         """Run `work` in a transaction, unless the caller has sent this request with this key before.
 
-        The answer is stored, so it must hold no secret. `work` may run again after a deadlock. `has_password` is for
+        The answer is stored, so it must hold no secret. `work` may run again after a conflict. `has_password` is for
         a secret in the request that its model does not mark.
         """
         key = self._key
         caller_name = authenticated(self._request).name
         if key is None:
             return await self._database.retrying(work)
-        plain_digest = hashlib.sha256(self._request.url.path.encode() + b"\0" + await self._request.body()).digest()
-        digest = plain_digest
-        # With the plain digest, a reader of the database could brute-force a secret in the body.
-        # So mix in the caller's token, which the database does not store.
+        scope, body = self._request.scope, await self._request.body()
+        target = json.dumps([scope["method"], scope["path"], scope["query_string"].hex()])
+        digest = hashlib.sha256(target.encode() + b"\0" + body).digest()
+        # Releases up to 0.5.0 hashed only the path and the body. Their keys still count after an upgrade.
+        digest_of_0_3_0 = digest_of_0_5_0 = hashlib.sha256(self._request.url.path.encode() + b"\0" + body).digest()
+        # With a plain digest, a reader of the database could brute-force a secret in the body.
+        # So mix in the caller's token, which the database does not store. Release 0.3.0 did not.
         if has_password or await self._has_secret():
-            digest = hmac.digest(plain_digest, self._request.headers["authorization"].encode(), "sha256")
+            authorization = self._request.headers["authorization"].encode()
+            digest = hmac.digest(digest, authorization, "sha256")
+            digest_of_0_5_0 = hmac.digest(digest_of_0_3_0, authorization, "sha256")
 
         async def claim_and_work(transaction: Transaction) -> _Shape:
-            # `former_sha256` also accepts the plain digest, which release 0.3.0 stored for the same request.
             stored = await idempotency.claim(
-                transaction, principal=caller_name, key=key, request_sha256=digest, former_sha256=plain_digest
+                transaction,
+                principal=caller_name,
+                key=key,
+                request_sha256=digest,
+                former_sha256=digest_of_0_3_0,
+                without_query_sha256=digest_of_0_5_0,
             )
             if stored is not None:
                 return shape.model_validate(stored)

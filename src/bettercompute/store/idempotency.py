@@ -37,12 +37,19 @@ def watching_claims() -> Iterator[_Claims]:
 
 
 async def claim(
-    transaction: Transaction, *, principal: str, key: str, request_sha256: bytes, former_sha256: bytes = b""
+    transaction: Transaction,
+    *,
+    principal: str,
+    key: str,
+    request_sha256: bytes,
+    former_sha256: bytes = b"",
+    without_query_sha256: bytes = b"",
 ) -> Mapping[str, Any] | None:
     """Return the stored answer to this request. None: run the request, and call `complete` in the same transaction.
 
     A second request with the same key waits until the first commits. Refuses a key that was used for another request.
-    `former_sha256` is the digest that release 0.3.0 stored for the same request.
+    `former_sha256` is the digest that release 0.3.0 stored for the same request, and `without_query_sha256` the one
+    that 0.4.0 and 0.5.0 stored.
     """
     claimed = await transaction.fetch_one(
         "idempotency.claim", principal=principal, key=key, request_sha256=request_sha256
@@ -52,7 +59,7 @@ async def claim(
     if claimed is not None:
         return None
     stored = await transaction.fetch_one("idempotency.get", principal=principal, key=key)
-    digests = (request_sha256, former_sha256)
+    digests = (request_sha256, former_sha256, without_query_sha256)
     if stored is None or not any(hmac.compare_digest(stored["request_sha256"], digest) for digest in digests):
         raise refuse(
             Reason.CONFLICT, f"Idempotency-Key {key} was used for another request: use a new key for each request"
