@@ -41,6 +41,10 @@ class Refused(BetterComputeError):
     """The request is rejected. The peer or the user must change something, or wait for `pushback_ms`."""
 
 
+class StaleRead(Refused):
+    """What the work had read was changed while it waited for a lock. `Database.retrying` repeats its transaction."""
+
+
 class Unavailable(BetterComputeError):
     """A temporary fault: the same request may succeed later without any change."""
 

@@ -7,11 +7,12 @@ from fastapi import APIRouter
 from bettercompute.api import callers
 from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
-from bettercompute.api.instances import VisibleInstance, asker_of, shape_of
+from bettercompute.api.instances import VisibleInstance, asker_of, following_migration, shape_of
 from bettercompute.api.parameters import WhyQuery
 from bettercompute.models.instances import AddressChangeRequest, InstanceShape
 from bettercompute.services.network import address_changes
 from bettercompute.store.database import Transaction
+from bettercompute.store.instances import Instance
 
 __all__: list[str] = []
 
@@ -30,7 +31,7 @@ async def change_instance_address(
     """Give an instance other addresses. The former ones are free when its host has confirmed the change."""
     requester = asker_of(context, caller, why=why, over_quota=request.over_quota)
 
-    async def work(transaction: Transaction) -> InstanceShape:
+    async def work(transaction: Transaction, instance: Instance) -> InstanceShape:
         changed = await address_changes.change(
             requester,
             transaction,
@@ -43,4 +44,4 @@ async def change_instance_address(
         )
         return await shape_of(transaction, changed, caller)
 
-    return await once(InstanceShape, work)
+    return await once(InstanceShape, following_migration(instance, work, caller))

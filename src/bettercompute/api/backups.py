@@ -14,7 +14,7 @@ from fastapi import APIRouter, Path
 from bettercompute.api import callers
 from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
-from bettercompute.api.instances import VisibleInstance, may_see_history_at, workflow_shape
+from bettercompute.api.instances import VisibleInstance, following_migration, may_see_history_at, workflow_shape
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page, next_cursor
 from bettercompute.models.fields import Id
 from bettercompute.models.instances import BackupRequest, WorkflowShape
@@ -22,6 +22,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.backups import backups
 from bettercompute.store import instance_workflows
 from bettercompute.store.database import Transaction
+from bettercompute.store.instances import Instance
 from bettercompute.text.quoting import shown
 from bettercompute.vms.labels import TitleAndLabels
 
@@ -41,7 +42,7 @@ async def back_up_instance(
     """Begin to copy the instance's disks into the backup storage. The image exists once the workflow has succeeded."""
     body = request or BackupRequest()
 
-    async def work(transaction: Transaction) -> WorkflowShape:
+    async def work(transaction: Transaction, instance: Instance) -> WorkflowShape:
         workflow = await backups.begin(
             context,
             transaction,
@@ -58,7 +59,7 @@ async def back_up_instance(
         )
         return workflow_shape(workflow, caller)
 
-    return await once(WorkflowShape, work)
+    return await once(WorkflowShape, following_migration(instance, work, caller))
 
 
 @router.post("/instances/{instance_id}/backup/cancel", status_code=202)

@@ -13,7 +13,7 @@ from dataclasses import replace
 from datetime import date
 from functools import partial
 from ipaddress import ip_network
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeVar
 
 from fastapi import APIRouter, Depends, Path, Query
 from starlette.requests import HTTPConnection
@@ -141,6 +141,8 @@ __all__ = [
     "workflow_shape",
 ]
 
+_Result = TypeVar("_Result")
+
 router = APIRouter(prefix="/v1/instances", tags=["instances"])
 usage_router = APIRouter(prefix="/v1/usage", tags=["instances"])
 
@@ -185,6 +187,26 @@ async def _find_visible_instance(instance_id: _InstanceId, context: Context, req
 
 VisibleInstance = Annotated[Instance, Depends(_find_visible_instance)]
 """The instance that the path names by id, name or the beginning of its id. Another customer's is `not-found`."""
+
+
+def following_migration(
+    instance: Instance, work: Callable[[Transaction, Instance], Awaitable[_Result]], caller: Principal
+) -> Callable[[Transaction], Awaitable[_Result]]:
+    """Bind `work` to a `VisibleInstance`. A repeated transaction looks it up again, and checks the caller's scope.
+
+    A request thus succeeds on the new host if a migration has switched hosts while it waited for a lock. This is not
+    for a request that is about the instance's present host, such as one that says that the host is off.
+    """
+    is_repeated = False
+
+    async def bound(transaction: Transaction) -> _Result:
+        nonlocal is_repeated
+        current = await lookup.find_again(transaction, instance, scope_of(caller)) if is_repeated else instance
+        is_repeated = True
+        return await work(transaction, current)
+
+    return bound
+
 
 # Use a Literal, not the enum: otherwise the OpenAPI document would have two schemas named State.
 if TYPE_CHECKING:
@@ -314,7 +336,6 @@ async def update_instance(
     update = partial(
         lifecycle.update,
         requester,
-        instance=instance,
         settings=Settings(**request.model_dump(include=set(Settings.__dataclass_fields__))),
         plan=request.plan,
         restart=request.restart,
@@ -334,16 +355,16 @@ async def update_instance(
         options=options_of(request),
     )
 
-    async def work(transaction: Transaction) -> Instance:
+    async def work(transaction: Transaction, instance: Instance) -> Instance:
         # This request overrides the same fields in a change that was paid for in a shop and is still pending. Drop
         # them first, because the pending change's workflow must be locked before the host. If the update is then
         # refused, the rollback restores them.
         await orders.drop_conflicting_fields(
             requester, transaction, instance, request.model_dump(exclude_defaults=True)
         )
-        return await update(transaction)
+        return await update(transaction, instance)
 
-    return await once(InstanceShape, _returning_shape(work, caller))
+    return await once(InstanceShape, _changing(instance, work, caller))
 
 
 @router.patch("/{instance_id}/labels")
@@ -356,8 +377,8 @@ async def label_instance(
 ) -> InstanceShape:
     """Change the title or the labels. Nothing restarts, and the name stays. It needs no self-service."""
     change = LabelChange(**request.model_dump())
-    work = partial(labelling.label_instance, asker_of(context, caller), instance=instance, change=change)
-    return await once(InstanceShape, _returning_shape(work, caller))
+    work = partial(labelling.label_instance, asker_of(context, caller), change=change)
+    return await once(InstanceShape, _changing(instance, work, caller))
 
 
 @router.delete("/{instance_id}")
@@ -372,13 +393,13 @@ async def delete_instance(
 ) -> InstanceShape:
     """Delete an instance with its disks. Its capacity and IP addresses are free once its host confirms that."""
 
-    async def work(transaction: Transaction) -> Instance:
+    async def work(transaction: Transaction, instance: Instance) -> Instance:
         deleted = await lifecycle.change(asker_of(context, caller, why=why), transaction, instance, "delete")
         if keep_backups_days is not None:
             await expire_backups(transaction, instance.instance_id, days=keep_backups_days)
         return deleted
 
-    return await context.database.retrying(_returning_shape(work, caller))
+    return await context.database.retrying(_changing(instance, work, caller))
 
 
 @router.post("/{instance_id}/start")
@@ -429,12 +450,11 @@ async def change_instance_media(
     work = partial(
         lifecycle.update,
         asker_of(context, caller),
-        instance=instance,
         settings=Settings(),
         restart=request.restart,
         options=GuestOptions(isos=request.isos),
     )
-    return await once(InstanceShape, _returning_shape(work, caller))
+    return await once(InstanceShape, _changing(instance, work, caller))
 
 
 @router.post("/{instance_id}/rules")
@@ -447,8 +467,8 @@ async def set_instance_rules(
 ) -> InstanceShape:
     """Replace its own inbound rules. Unlike a PATCH, this is open to customers without self-service."""
     settings = Settings(allow=request.allow)
-    work = partial(lifecycle.update, asker_of(context, caller), instance=instance, settings=settings, restart=False)
-    return await once(InstanceShape, _returning_shape(work, caller))
+    work = partial(lifecycle.update, asker_of(context, caller), settings=settings, restart=False)
+    return await once(InstanceShape, _changing(instance, work, caller))
 
 
 @router.post("/{instance_id}/rebuild")
@@ -465,7 +485,6 @@ async def rebuild_instance(
     work = partial(
         reinstalls.rebuild,
         asker_of(context, caller),
-        instance=instance,
         image=body.image,
         ssh_keys=body.ssh_keys,
         ssh_key_names=body.ssh_key_names,
@@ -479,7 +498,7 @@ async def rebuild_instance(
         ends_ssh_password=bool(body.ssh_keys or body.ssh_key_names) or "ssh_password" in body.model_fields_set,
         hostname=body.hostname,
     )
-    return await once(InstanceShape, _returning_shape(work, caller))
+    return await once(InstanceShape, _changing(instance, work, caller))
 
 
 @router.post("/{instance_id}/rebuild/cancel")
@@ -487,8 +506,8 @@ async def cancel_instance_rebuild(
     context: Context, caller: callers.ScopedOperatorOrCustomer, instance: VisibleInstance, once: Once
 ) -> InstanceShape:
     """Ask the host to stop a rebuild. It has stopped when `rebuilding` is false and `rebuilds` has decreased."""
-    work = partial(reinstalls.cancel_rebuild, asker_of(context, caller), instance=instance)
-    return await once(InstanceShape, _returning_shape(work, caller))
+    work = partial(reinstalls.cancel_rebuild, asker_of(context, caller))
+    return await once(InstanceShape, _changing(instance, work, caller))
 
 
 @router.post("/{instance_id}/snapshots")
@@ -501,10 +520,8 @@ async def take_instance_snapshot(
 ) -> InstanceShape:
     """Take a snapshot of all disks, without memory. It reserves their size on the host."""
     body = request or SnapshotRequest()
-    work = partial(
-        lifecycle.snapshot, asker_of(context, caller, over_quota=body.over_quota), instance=instance, name=body.name
-    )
-    return await once(InstanceShape, _returning_shape(work, caller))
+    work = partial(lifecycle.snapshot, asker_of(context, caller, over_quota=body.over_quota), name=body.name)
+    return await once(InstanceShape, _changing(instance, work, caller))
 
 
 @router.delete("/{instance_id}/snapshots/{name}")
@@ -515,8 +532,8 @@ async def remove_instance_snapshot(
     instance: VisibleInstance,
 ) -> InstanceShape:
     """Remove a snapshot. Its disk space is free when the host has confirmed that."""
-    work = partial(lifecycle.remove_snapshot, asker_of(context, caller), instance=instance, name=name)
-    return await context.database.retrying(_returning_shape(work, caller))
+    work = partial(lifecycle.remove_snapshot, asker_of(context, caller), name=name)
+    return await context.database.retrying(_changing(instance, work, caller))
 
 
 @router.post("/{instance_id}/revert")
@@ -528,8 +545,8 @@ async def revert_instance(
     once: Once,
 ) -> InstanceShape:
     """Revert the disks to a snapshot, which is kept. A guest that runs is restarted."""
-    work = partial(lifecycle.revert, asker_of(context, caller), instance=instance, name=request.snapshot)
-    return await once(InstanceShape, _returning_shape(work, caller))
+    work = partial(lifecycle.revert, asker_of(context, caller), name=request.snapshot)
+    return await once(InstanceShape, _changing(instance, work, caller))
 
 
 @router.post("/{instance_id}/revert/cancel")
@@ -537,8 +554,8 @@ async def cancel_instance_revert(
     context: Context, caller: callers.ScopedOperatorOrCustomer, instance: VisibleInstance, once: Once
 ) -> InstanceShape:
     """Give up a revert that has failed. The disks are as they were, and the snapshot stays."""
-    work = partial(lifecycle.cancel_revert, asker_of(context, caller), instance=instance)
-    return await once(InstanceShape, _returning_shape(work, caller))
+    work = partial(lifecycle.cancel_revert, asker_of(context, caller))
+    return await once(InstanceShape, _changing(instance, work, caller))
 
 
 @router.post("/{instance_id}/password")
@@ -554,11 +571,11 @@ async def set_instance_password(
     request = request or PasswordRequest()
     user = request.user or default_user(instance.entry)
     if not needs_guest_agent(instance.entry, user):
-        work = partial(lifecycle.set_password, requester, instance=instance)
-        return await _with_password(work, context, caller, once, chosen=request.password)
+        work = partial(lifecycle.set_password, requester)
+        return await _with_password(instance, work, context, caller, once, chosen=request.password)
     password = request.password or mixed_password(context.world.ids.random_bytes)
 
-    async def set_by_agent(transaction: Transaction) -> InstanceShape:
+    async def set_by_agent(transaction: Transaction, instance: Instance) -> InstanceShape:
         command_id = await passwords.set_by_agent(requester, transaction, instance, user=user, password=password)
         agent_fields = {
             "operation_id": operations.id_for_password_change(command_id, instance.instance_id),
@@ -566,7 +583,9 @@ async def set_instance_password(
         }
         return (await shape_of(transaction, instance, caller)).model_copy(update=agent_fields)
 
-    return await _reveal_password_once(set_by_agent, once, user=user, password=password)
+    return await _reveal_password_once(
+        following_migration(instance, set_by_agent, caller), once, user=user, password=password
+    )
 
 
 @router.post("/{instance_id}/rescue")
@@ -583,14 +602,13 @@ async def rescue_instance(
     work = partial(
         lifecycle.rescue,
         asker_of(context, caller),
-        instance=instance,
         image=request.image,
         ssh_keys=request.ssh_keys,
         ssh_key_names=request.ssh_key_names,
     )
     if request.off:
-        return PasswordShape(**dict(await once(InstanceShape, _returning_shape(work, caller))))
-    return await _with_password(work, context, caller, once)
+        return PasswordShape(**dict(await once(InstanceShape, _changing(instance, work, caller))))
+    return await _with_password(instance, work, context, caller, once)
 
 
 @usage_router.get("")
@@ -1036,15 +1054,23 @@ def _returning_shape(
     return shaped
 
 
+def _changing(
+    instance: Instance, work: Callable[[Transaction, Instance], Awaitable[Instance]], caller: Principal
+) -> Callable[[Transaction], Awaitable[InstanceShape]]:
+    """Return the transaction of a route that changes an instance and answers with it."""
+    return _returning_shape(following_migration(instance, work, caller), caller)
+
+
 def _lifecycle_work(
     verb: str, context: ApiContext, caller: Principal, instance: Instance, request: StartRequest | StopRequest | None
 ) -> Callable[[Transaction], Awaitable[InstanceShape]]:
     given = {} if request is None else request.model_dump(exclude_none=True)
     requester = asker_of(context, caller, over_quota=given.pop("over_quota", False))
-    return _returning_shape(partial(lifecycle.change, requester, instance=instance, verb=verb, **given), caller)
+    return _changing(instance, partial(lifecycle.change, requester, verb=verb, **given), caller)
 
 
 async def _with_password(
+    instance: Instance,
     work: Callable[..., Awaitable[Instance]],
     context: ApiContext,
     caller: Principal,
@@ -1055,7 +1081,7 @@ async def _with_password(
     """Call `work` with the `shadow_hash` of a chosen or random root password, and add the password to the response."""
     random_bytes = context.world.ids.random_bytes
     password = new_password(random_bytes) if chosen is None else chosen_password(chosen, random_bytes)
-    work_with_hash = _returning_shape(partial(work, shadow_hash=password.shadow_hash), caller)
+    work_with_hash = _changing(instance, partial(work, shadow_hash=password.shadow_hash), caller)
     return await _reveal_password_once(work_with_hash, once, user=ROOT, password=password.text)
 
 

@@ -15,7 +15,7 @@ from bettercompute.api import callers
 from bettercompute.api.auth import Principal
 from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
-from bettercompute.api.instances import VisibleInstance, asker_of
+from bettercompute.api.instances import VisibleInstance, asker_of, following_migration
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page, next_cursor
 from bettercompute.api.parameters import WhyQuery
 from bettercompute.billing.meters import Interval
@@ -43,12 +43,12 @@ async def change_order(
 ) -> OrderChangeShape:
     """Store a paid change. It waits for running work or an offline host, and migrates the VM if its host is full."""
 
-    async def work(transaction: Transaction) -> OrderChangeShape:
+    async def work(transaction: Transaction, instance: Instance) -> OrderChangeShape:
         fields = request.model_dump(exclude_none=True)
         await orders.request(asker_of(context, caller, why=why), transaction, instance, fields)
         return await _shape_of(transaction, instance, caller)
 
-    return await once(OrderChangeShape, work)
+    return await once(OrderChangeShape, following_migration(instance, work, caller))
 
 
 @router.get("/instances/{instance_id}/order")

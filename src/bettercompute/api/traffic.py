@@ -7,11 +7,12 @@ from fastapi import APIRouter
 from bettercompute.api import callers
 from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
-from bettercompute.api.instances import VisibleInstance, asker_of
+from bettercompute.api.instances import VisibleInstance, asker_of, following_migration
 from bettercompute.api.parameters import WhyQuery
 from bettercompute.models.traffic import TrafficResetRequest, TrafficShape
 from bettercompute.services.instances import traffic
 from bettercompute.store.database import Transaction
+from bettercompute.store.instances import Instance
 
 __all__: list[str] = []
 
@@ -35,11 +36,11 @@ async def reset_traffic(
 ) -> TrafficShape:
     """Give an instance its allowance again. The day of the next reset stays, and so does billed overage."""
 
-    async def work(transaction: Transaction) -> TrafficShape:
+    async def work(transaction: Transaction, instance: Instance) -> TrafficShape:
         await traffic.reset(asker_of(context, caller, why=why), transaction, instance, reference=request.reference)
         return _shape(await traffic.read_effective_allowance(transaction, instance))
 
-    return await once(TrafficShape, work)
+    return await once(TrafficShape, following_migration(instance, work, caller))
 
 
 def _shape(found: traffic.EffectiveAllowance) -> TrafficShape:

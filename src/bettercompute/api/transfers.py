@@ -7,11 +7,12 @@ from fastapi import APIRouter
 from bettercompute.api import callers
 from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
-from bettercompute.api.instances import VisibleInstance, asker_of, shape_of
+from bettercompute.api.instances import VisibleInstance, asker_of, following_migration, shape_of
 from bettercompute.api.parameters import WhyQuery
 from bettercompute.models.instances import TransferRequest, TransferShape
 from bettercompute.services.instances import transfers
 from bettercompute.store.database import Transaction
+from bettercompute.store.instances import Instance
 
 __all__: list[str] = []
 
@@ -36,7 +37,7 @@ async def transfer_instance(
     # A dry run makes the transfer and rolls it back. Its answer shows the instance as it was before.
     dry_run_shape = await shape_of(context.database, instance, caller) if request.dry_run else None
 
-    async def work(transaction: Transaction) -> TransferShape:
+    async def work(transaction: Transaction, instance: Instance) -> TransferShape:
         result = await transfers.transfer(
             asker_of(context, caller, why=why, over_quota=request.over_quota),
             transaction,
@@ -56,4 +57,5 @@ async def transfer_instance(
             loses=list(result.loses),
         )
 
-    return await context.database.rolling_back(work) if request.dry_run else await once(TransferShape, work)
+    bound = following_migration(instance, work, caller)
+    return await context.database.rolling_back(bound) if request.dry_run else await once(TransferShape, bound)

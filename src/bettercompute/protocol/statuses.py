@@ -12,7 +12,7 @@ from enum import IntEnum, StrEnum
 from types import MappingProxyType
 from typing import Self
 
-from bettercompute.errors import Refused
+from bettercompute.errors import Refused, StaleRead
 from bettercompute.protocol.limits import MAX_BIGINT, MAX_GRPC_MESSAGE_BYTES, MAX_PUSHBACK_MS
 
 # Names of trailers and request metadata.
@@ -263,6 +263,16 @@ def refuse(
 def conflict(code: Code, problem: str, fix: str = "", *, for_customer: str = "", customer_fix: str = "") -> Refused:
     """Return the refusal of a valid request that the present state forbids. The caller raises it."""
     return refuse(Reason.CONFLICT, problem, code=code, fix=fix, for_customer=for_customer, customer_fix=customer_fix)
+
+
+def stale_read(problem: str, *, for_customer: str = "") -> StaleRead:
+    """Return the `changed-meanwhile` conflict that a new transaction can resolve. The caller raises it."""
+    reason, fix = Reason.CONFLICT, "try again"
+    refusal = StaleRead(
+        f"{problem}: {fix}", status=STATUS_OF[reason], reason=reason, code=Code.CHANGED_MEANWHILE, fix=fix
+    )
+    refusal.for_customer = for_customer
+    return refusal
 
 
 def format_pushback(pushback_ms: int) -> str:

@@ -13,7 +13,7 @@ from typing import Any, Protocol, TypeAlias, TypeVar, cast
 
 import asyncpg
 
-from bettercompute.errors import BetterComputeError, Bug, Unavailable
+from bettercompute.errors import BetterComputeError, Bug, StaleRead, Unavailable
 from bettercompute.protocol.statuses import Reason
 from bettercompute.store import dsn as addresses
 from bettercompute.store.clock import SteadyTime
@@ -289,12 +289,16 @@ class Database(Queries):
             yield transaction
 
     async def retrying(self, work: Callable[[Transaction], Awaitable[T]], *, attempts: int = RETRY_ATTEMPTS) -> T:
-        """Run `work` in a transaction, and repeat it after a conflict. Only for work that can be repeated."""
+        """Run `work` in a transaction, and repeat it after a conflict. Only for work that can be repeated.
+
+        A `StaleRead` counts as a conflict. Work that keeps what it has read before the transaction meets it each time,
+        and its caller then gets that refusal.
+        """
         for attempt in range(1, attempts + 1):
             try:
                 async with self.transaction() as transaction:
                     return await work(transaction)
-            except Conflict:
+            except Conflict, StaleRead:
                 if attempt == attempts:
                     raise
                 await asyncio.sleep(self._dice.uniform(0, RETRY_DELAY_MS * 2**attempt) / 1000)

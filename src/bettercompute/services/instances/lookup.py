@@ -11,7 +11,7 @@ import re
 from typing import Final
 
 from bettercompute.errors import Refused
-from bettercompute.protocol.statuses import Code, Reason, refuse
+from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.store import instances, nodes
 from bettercompute.store.database import Queries
 from bettercompute.store.instances import EVERYTHING, Instance, Scope
@@ -53,6 +53,21 @@ async def find(queries: Queries, text: str, scope: Scope = EVERYTHING) -> Instan
         problem = f"{wanted} matches several instances; {fix}:\n" + "\n".join(lines) + more
         raise refuse(Reason.BAD_REQUEST, problem, code=Code.NAME_AMBIGUOUS)
     return found[0]
+
+
+async def find_again(queries: Queries, earlier: Instance, scope: Scope) -> Instance:
+    """Return an instance as it is now. Refuse it if it has changed its owner, or has left the scope."""
+    if (current := await instances.get(queries, earlier.instance_id)) is None:
+        raise _not_found(earlier.instance_id)
+    check_same_owner(current, earlier=earlier)
+    await check_visible(queries, current, scope)
+    return current
+
+
+def check_same_owner(current: Instance, *, earlier: Instance) -> None:
+    """Refuse an instance that was transferred since a request was admitted for its former owner."""
+    if current.entry.owner != earlier.entry.owner:
+        raise conflict(Code.CHANGED_MEANWHILE, f"instance {earlier.entry.name} has just been transferred", "look again")
 
 
 async def check_visible(queries: Queries, instance: Instance, scope: Scope) -> None:

@@ -19,10 +19,10 @@ from typing import Final
 
 from bettercompute import telemetry
 from bettercompute.protocol import messages
-from bettercompute.protocol.statuses import Code, conflict
+from bettercompute.protocol.statuses import stale_read
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import metering, outages
+from bettercompute.services.instances import lookup, metering, outages
 from bettercompute.services.instances.attachment_records import RECORDS, HostWriteBatch
 from bettercompute.store import instances, outbox, traffic_periods, transfers
 from bettercompute.store.database import Transaction
@@ -45,20 +45,23 @@ _LOST_MESSAGE: Final = "its host was declared lost, and its disks with it"
 
 
 async def hold(transaction: Transaction, instance: Instance) -> Instance:
-    """Take the lock of an instance's host, and return the instance as it is under that lock."""
+    """Take the lock of an instance's host, and return the instance as it is under that lock.
+
+    Raises `StaleRead` if the instance has left that host. The caller may hold other hosts' locks, and has made its
+    checks for that host, so only a new transaction can follow the instance.
+    """
     # If the host has no row to lock, lock the instance itself.
     if await room.lock_host(transaction, instance.node_id, mark=False) is None:
         await instances.lock(transaction, instance.instance_id)
     locked = await instances.get(transaction, instance.instance_id)
     if locked is not None and locked.awaits_host:
         locked = await lock_hostless_instance(transaction, locked.instance_id)
+    if locked is not None:
+        lookup.check_same_owner(locked, earlier=instance)
     if locked is None or locked.node_id != instance.node_id:
         name = instance.entry.name
         problem = f"instance {name} has just left {instance.node_id}"
-        fix = "try again"
-        raise conflict(Code.CHANGED_MEANWHILE, problem, fix, for_customer=f"instance {name} has just moved: try again")
-    if locked.entry.owner != instance.entry.owner:  # the request was admitted for the former owner
-        raise conflict(Code.CHANGED_MEANWHILE, f"instance {locked.entry.name} has just been transferred", "look again")
+        raise stale_read(problem, for_customer=f"instance {name} has just moved: try again")
     return locked
 
 

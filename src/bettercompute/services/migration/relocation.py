@@ -18,7 +18,7 @@ from bettercompute.capacity.placement import Demand, Destination
 from bettercompute.delivery import selectors
 from bettercompute.errors import Refused
 from bettercompute.protocol import capabilities, messages
-from bettercompute.protocol.statuses import ASK_PROVIDER, Code, Reason, conflict, refuse
+from bettercompute.protocol.statuses import ASK_PROVIDER, Code, Reason, conflict, refuse, stale_read
 from bettercompute.services.capacity import room
 from bettercompute.services.capacity.room import claims
 from bettercompute.services.context import ServiceContext
@@ -171,8 +171,7 @@ async def take_room(
 ) -> messages.InstanceSpec:
     """Insert an allocation on a host whose lock is held, and return the spec for that host."""
     if await room.refresh_demand_if_group_changed(transaction, needed, node_id):
-        problem = f"the host chosen for {entry.name} has just got a member of its spread group"
-        raise conflict(Code.CHANGED_MEANWHILE, problem, "try again")
+        raise stale_read(f"the host chosen for {entry.name} has just got a member of its spread group")
     placed = await room.place(transaction, replace(needed, node_id=node_id), allocation_id=allocation_id)
     for kind in RECORDS:
         if kind.reserve:

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from bettercompute.errors import Refused
-from bettercompute.protocol.statuses import ASK_PROVIDER, Code, conflict
+from bettercompute.protocol.statuses import ASK_PROVIDER, Code, conflict, stale_read
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import guards
 from bettercompute.services.instances.editing import Asker
@@ -101,7 +101,7 @@ async def begin(asker: Asker, transaction: Transaction, firewall: Firewall, memb
         await capacity.lock(transaction, node_ids=node_ids)
         current = await instances.get_many(transaction, [member.instance_id for member in at_once])
         if moved := next((member for member in current if member.node_id not in node_ids), None):
-            raise conflict(Code.CHANGED_MEANWHILE, f"instance {moved.entry.name} has just been migrated", "try again")
+            raise stale_read(f"instance {moved.entry.name} has just been migrated")
         planner = await _Planner.read(transaction, firewall, current)
         edits = [planner.edit(member) for member in current if firewalls.has_differing_copy(member.entry, firewall)]
         await firewall_members.write(asker, transaction, edits, firewall=firewall)

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final, Protocol
 
-from bettercompute.errors import Refused
+from bettercompute.errors import Refused, StaleRead
 from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import engine
@@ -77,6 +77,8 @@ async def resume(transaction: Transaction, workflow: Workflow, resource: Resourc
         await capacity.begin_attempt(transaction)
         try:
             return await advance(transaction, workflow, resource)
+        except StaleRead:
+            raise  # the target can still take the resource, in a new transaction
         except Refused as refused:
             await capacity.end_attempt(transaction, keep=False)
             reason, message = refused.code, refused.message
