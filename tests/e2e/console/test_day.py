@@ -19,10 +19,20 @@ HAS_TEXT = """() => {
   const canvas = document.querySelector("canvas");
   return canvas.getContext("2d").getImageData(0, 0, canvas.width, 64).data.some((value, at) => at % 4 < 3 && value);
 }"""
-NOTE_ENDING = """() => {
-  const look = () => window.hasEnded ||= document.querySelector("[role=status]").textContent === "ended";
+NOTE_STATUSES = """() => {
+  window.statuses = new Set();
+  const look = () => statuses.add(document.querySelector("[role=status]").textContent);
   new MutationObserver(look).observe(document.body, { subtree: true, childList: true, characterData: true });
 }"""
+NOTE_TUNNELS = """
+  window.tunnels = [];
+  window.WebSocket = class extends WebSocket {
+    constructor(...parts) {
+      super(...parts);
+      tunnels.push(this);
+    }
+  };
+"""
 
 
 class Newcomer(Provider):
@@ -89,14 +99,16 @@ def test_from_a_joined_node_to_a_guests_screen_and_through_a_drain(provider, ima
 
     token = stack.client.post("/v1/api-tokens", {"name": "acme", "role": "operator", "owner": "acme"})["token"]
     portal = new_page()
+    portal.add_init_script(NOTE_TUNNELS)
     portal.goto(f"{stack.ready['api']}/portal/servers/shop/console#token={token}")
     expect(button(portal, "Ctrl-Alt-Del")).to_be_enabled()
     until(lambda: portal.evaluate(HAS_TEXT), what="the customer's screen")
     portal.locator("canvas").press("Control+.")
     expect(button(portal, "Ctrl-Alt-Del")).to_be_focused()
-    portal.close()
+    # The customer's tunnel does not end, as when the old host is slow to remove its paused guest.
+    portal.evaluate("() => { tunnels[0].onmessage = tunnels[0].onclose = null }")
 
-    screen.evaluate(NOTE_ENDING)
+    screen.evaluate(NOTE_STATUSES)
     show(page, "nodes/host-2")
     more(page, "Enable…")
     enable(page, {})
@@ -107,17 +119,25 @@ def test_from_a_joined_node_to_a_guests_screen_and_through_a_drain(provider, ima
     until(lambda: stack.client.get("/v1/instances/shop")["node_id"] == "host-2", what="the move")
     until(lambda: stack.client.get("/v1/instances/shop")["workflow"]["state"] == "succeeded", what="its end")
     assert (stack.client.get("/v1/instances/shop")["workflow"]["live"], has_shown("boot 2")) == (True, False)
-    screen.wait_for_function("() => window.hasEnded")
+    # It reads "ended" in between only if its tunnel ends before the page sees the guest run on the new host.
+    screen.wait_for_function("() => statuses.has('connecting')")
     expect(screen.get_by_role("status")).to_have_text("live")
     screen.keyboard.type("again")
     until(lambda: has_shown("again"), what="the keys on the new host")
+    portal.wait_for_function("() => tunnels.length > 1")
+    expect(button(portal, "Ctrl-Alt-Del")).to_be_enabled()
+    portal.locator("canvas").press_sequentially("mine")
+    until(lambda: has_shown("againmine"), what="the customer's keys on the new host")
+    portal.close()
     expect(page_head(page)).to_contain_text("Drained")
     button(page, "Enable the host…").click()
     submit(page, "Enable")
     assert stack.client.get("/v1/capacity/host-1")["enabled"]
     show(page, "")
     expect(page.get_by_role("main")).to_contain_text("Sold: 1 instance.")
+    screen.evaluate("() => statuses.clear()")
     stack.client.post("/v1/instances/shop/move", {"live": False})
+    screen.wait_for_function("() => statuses.has('ended')", timeout=300_000)  # the guest ignores the power button
     until(lambda: stack.client.get("/v1/instances/shop")["node_id"] == "host-1", what="the move back")
     until(lambda: stack.client.get("/v1/instances/shop")["state"] == "running" and has_shown("boot 2"), what="the boot")
     show(page, "runs")

@@ -46,8 +46,10 @@ export class GuestScreen {
   /** noVNC's client, while there is a tunnel. @type {any} */ #viewer = null;
   #isLive = false;
   #isTyping = false;
-  /** The guest's start time and host at the last attempt. When they change, `follow` connects again. */
+  /** The guest's start time and allocation at the last attempt. When they change, `follow` connects again. */
   #triedStart = "";
+  /** The allocation to which the tunnel leads. It changes with the host, which customers do not see. */
+  #allocationId = "";
 
   /** @param {string} id */
   constructor(id) {
@@ -78,11 +80,13 @@ export class GuestScreen {
     ];
   }
 
-  /** Connect if the guest has started since the last attempt. An open screen says itself when it ends.
+  /** Connect if the guest has started since the last attempt. Leave the old host after a migration.
    * @param {Detail} instance */
   follow(instance) {
-    const { state, state_since, node_id, host_away_since, isos } = instance;
-    const start = `${state_since} ${node_id} ${host_away_since}`;
+    const { state, state_since, allocation_id, host_away_since, isos } = instance;
+    const start = `${state_since} ${allocation_id} ${host_away_since}`;
+    // After a live migration, the old host shows a frozen picture until it has removed its paused guest.
+    if (allocation_id !== this.#allocationId) this.#viewer?.disconnect();
     if (this.#viewer || !this.#ViewerClass) return;
     if (state !== "running") {
       this.endMessage = `The ${wording.noun} is ${state}. The screen appears when it runs.`;
@@ -130,7 +134,7 @@ export class GuestScreen {
   #connect(instance) {
     const channel = new Channel(instancePath(instance)), viewer = new this.#ViewerClass(this.place, channel);
     let securityFailure = "";
-    [this.endMessage, this.#viewer] = ["", viewer];
+    [this.endMessage, this.#viewer, this.#allocationId] = ["", viewer, instance.allocation_id];
     Object.assign(viewer, { scaleViewport: true, showDotCursor: true, background: "none" });
     viewer.addEventListener("connect", () => [this.#isLive = true, draw(), viewer.focus()]);
     viewer.addEventListener("securityfailure", (/** @type {any} */ event) => securityFailure = event.detail.reason);
