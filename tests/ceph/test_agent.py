@@ -129,6 +129,26 @@ async def test_a_key_opens_one_disk_and_a_fence_stops_its_writer(lab):
     assert list(lab.users()) == [f"client.{holder(SECOND_HOST).user}"]
 
 
+@pytest.mark.long
+async def test_a_key_without_rights_on_managers_learns_what_is_down(tmp_path):
+    with (
+        namespaces.site() as site,
+        namespaces.second_host(site) as second,
+        ceph_cluster(site.router, tmp_path / "ceph", others={HOST: site.host, SECOND_HOST: second}) as ceph,
+    ):
+        keyring = tmp_path / "agent.keyring"
+        ceph.run("ceph", "auth", "get-or-create", "client.agent", "mon", "allow *", "osd", "allow *", "-o", keyring)
+        lab, cluster = Lab(ceph, {}), ceph.port(user="agent", keyring=keyring)
+        assert "no Ceph manager reports the placement groups" in (await lab.run(STATUS, cluster)).degradation
+        assert await cluster.services_at(HOST) == []
+        for kind in ("mon", "osd"):
+            ceph.kill(f"{kind}@{SECOND_HOST}")
+        ceph.run("ceph", "osd", "down", "2")
+        status = await lab.run(STATUS, cluster)
+        assert "mon.c is down, osd.2 is down" in status.degradation
+        assert set(status.server_addresses) == {ROUTER, HOST, SECOND_HOST}
+
+
 async def test_ceph_keeps_the_contract_of_the_simulated_cluster(lab):
     async with lab.ceph.connected() as cluster:
         for steps in contract.STEPS:

@@ -20,8 +20,8 @@ _AS_AGENT = """
 async def add(shop, hosts):
     await add_node(shop.database, AGENT, claimed=(), role="storage")
     await shop.database.query(
-        "INSERT INTO pools (name, ceph_pool, agents, size_bytes, seal_to, fsid, fullness, created_by)"
-        " VALUES ($1, 'guests', ARRAY[$2], 1e13, '', 'cluster', 'ok', 'test')",
+        "INSERT INTO pools (name, ceph_pool, agents, size_bytes, seal_to, fsid, fullness, created_by, server_addresses)"
+        " VALUES ($1, 'guests', ARRAY[$2], 1e13, '', 'cluster', 'ok', 'test', '{192.0.2.254}')",
         POOL,
         AGENT,
     )

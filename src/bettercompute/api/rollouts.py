@@ -237,6 +237,7 @@ async def resume(
         max_concurrency=request.max_concurrency,
         max_failures=request.max_failures,
         admin=caller.role is Role.ADMIN,
+        ignore_ceph=request.ignore_ceph,
     )
     return await read(context, rollout_id)
 

@@ -57,6 +57,7 @@ class RolloutWatch:
         """The nodes whose end has been reported to `progress`."""
         self._reported_waiting = False
         self._reported_pause = ""
+        self._reported_ceph = False
         self._reported_error = ""
         self._shows_steps = steps and rollout["type"] in MACHINE_TYPES
         self._steps: dict[str, str] = {}
@@ -162,6 +163,7 @@ class RolloutWatch:
         if pause and pause != self._reported_pause:
             output.note(output.one_line(f"{pause}: no further node is asked; see `better-compute dispatch show`"))
         self._reported_pause = pause
+        self._report_wait_for_ceph(before)
         error = rollout.get("step_error", "")
         if error and error != self._reported_error:
             output.note(output.one_line(f"the rollout's next step keeps failing, and is retried: {error}"))
@@ -173,6 +175,12 @@ class RolloutWatch:
                 f"waiting for {output.pluralize(rollout['nodes']['waiting'], 'node')}; `better-compute rollouts nodes "
                 f"{self._id} --state waiting` says why"
             )
+
+    def _report_wait_for_ceph(self, before: dict[str, Any]) -> None:
+        waits, message = self.rollout["waits_for"] == "ceph", self.rollout["message"]
+        if waits and (not self._reported_ceph or message != before["message"]):
+            output.note(output.one_line(f"waiting for Ceph: {message}"))
+        self._reported_ceph = waits
 
 
 @dataclass(frozen=True, slots=True)

@@ -159,6 +159,9 @@ def resume(
     ] = None,
     api: Api = None,
     json: Json = False,
+    ignore_ceph: Annotated[
+        bool, typer.Option("--ignore-ceph", help="Reboot Ceph servers also while Ceph is degraded. VMs may hang.")
+    ] = False,
 ) -> None:
     """Resume a paused or halted rollout despite earlier failures. A running rollout only gets the new limits.
 
@@ -166,6 +169,8 @@ def resume(
     """
     limits = {"max_concurrency": max_concurrency, "max_failures": max_failures}
     body = {"retry_failed": retry_failed} | {name: text for name, text in limits.items() if text is not None}
+    if ignore_ceph:  # an older control plane refuses the field
+        body["ignore_ceph"] = True
     _send_action(rollout, "resume", body, api=api, json=json)
 
 
@@ -422,6 +427,8 @@ def _describe_next(client: ApiClient, rollout: dict[str, Any]) -> str:
             when = f"after `better-compute dispatch resume`, because {rollout['message']}"
         case "recovery":
             when = "when you resume it, or the database turns out to have lost nothing: better-compute recovery list"
+        case "ceph":
+            when = f"when Ceph can spare a server ({rollout['message']})"
         case "changed-nodes":
             when = "when the nodes that disconnected after their change are back, or have failed"
         case "not-before" | "pause":

@@ -57,6 +57,7 @@ from bettercompute.rollouts.workflows import (
 )
 from bettercompute.services import rollouts as services
 from bettercompute.services.context import ServiceContext
+from bettercompute.services.storage import reboots
 from bettercompute.services.workflow_types import WORK, machine_failures, machine_steps
 from bettercompute.services.workflow_types.work import ACTOR, cancel_commands
 from bettercompute.store import approvers, followers, rollout_watch, rollouts
@@ -338,7 +339,9 @@ class RolloutController:
                 if canaries_only and not rollout.canaries_chosen:
                     canary_ids = [node.workflow_id for node in ready[: rollout.canaries]]
                     await rollouts.choose_canaries(transaction, rollout_id=rollout.rollout_id, workflow_ids=canary_ids)
-                nodes = ready[: min(count, _starts_max(rollout))]
+                nodes = await self._spared_by_ceph(transaction, rollout, ready[: min(count, _starts_max(rollout))])
+                if not nodes:
+                    return False
                 if canaries_only:
                     # Record the faults that the canaries have already, so that the change is not blamed for them.
                     await remember_faults(transaction, rollout, nodes)
@@ -356,20 +359,41 @@ class RolloutController:
                     await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
                     return True
                 message = pause.sentence if pause and waits_for is WaitsFor.DISPATCH else ""
-                if (rollout.waits_for, rollout.waits_until_ms, rollout.message) != (waits_for, until_ms, message):
-                    await self._set_state(
-                        transaction,
-                        rollout,
-                        RolloutState.RUNNING,
-                        waits_for=waits_for,
-                        waits_until_ms=until_ms,
-                        message=message,
-                    )
+                await self._wait(transaction, rollout, waits_for, until_ms=until_ms, message=message)
             case Halt(reason, message):
                 await self._halt(transaction, rollout, reason=reason, message=message)
             case FinishRollout(state):
                 await self._finish(transaction, rollout, state)
         return False
+
+    async def _spared_by_ceph(
+        self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
+    ) -> list[ReadyNode]:
+        """Return the nodes that need not wait for Ceph. If there is none, store why the rollout waits."""
+        # A drain can take hours, so it asks again before its command.
+        held = await reboots.hold_back(transaction, rollout, nodes, reboots_now=rollout.type != WorkflowType.DRAIN)
+        if len(held) == len(nodes):
+            await self._wait(transaction, rollout, WaitsFor.CEPH, until_ms=None, message=held[nodes[0].subject])
+        return [node for node in nodes if node.subject not in held]
+
+    async def _wait(
+        self,
+        transaction: Transaction,
+        rollout: StoredRollout,
+        waits_for: WaitsFor,
+        *,
+        until_ms: int | None,
+        message: str,
+    ) -> None:
+        if (rollout.waits_for, rollout.waits_until_ms, rollout.message) != (waits_for, until_ms, message):
+            await self._set_state(
+                transaction,
+                rollout,
+                RolloutState.RUNNING,
+                waits_for=waits_for,
+                waits_until_ms=until_ms,
+                message=message,
+            )
 
     async def _finish(self, transaction: Transaction, rollout: StoredRollout, state: RolloutState) -> None:
         """End a rollout in `state`. A success becomes a failure if its workflow type reports a shortfall."""

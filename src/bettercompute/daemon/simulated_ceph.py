@@ -95,6 +95,12 @@ class CephState:
     """The IP addresses that cannot reach the cluster."""
     stalled: bool = False
     full: bool = False
+    osd_addresses: list[str] = field(default_factory=list)
+    """The IP addresses of the nodes that also run OSDs."""
+    services: dict[str, list[str]] = field(default_factory=dict)
+    """The metadata servers and gateways that Ceph takes to be alive, by IP address."""
+    degradation: str = ""
+    """Why the cluster cannot spare a server. As in Ceph, a server's return does not end that."""
     conflicts: list[str] = field(default_factory=list)
     """A sentence for each write that would have damaged a real file system."""
     ids: int = 0

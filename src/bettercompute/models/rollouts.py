@@ -103,6 +103,8 @@ class ResumeRollout(Body):
     """A new limit of nodes in progress at once: a number or a percentage. Null: as before."""
     max_failures: Share | None = None
     """A new limit of failed nodes: a number or a percentage. Null: as before."""
+    ignore_ceph: bool = False
+    """From now on, reboot Ceph servers also while Ceph is degraded or its health is unknown. VMs may hang."""
 
 
 class ExcludeNode(Body):

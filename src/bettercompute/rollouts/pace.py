@@ -59,6 +59,8 @@ class WaitsFor(StrEnum):
     """The database may have lost commands that the rollout has sent."""
     MATCHES = "matches"
     """A follower has given a turn to every node that matches."""
+    CEPH = "ceph"
+    """The next node runs a Ceph monitor or OSD, and the cluster cannot spare it now."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

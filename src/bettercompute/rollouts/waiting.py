@@ -38,6 +38,8 @@ class NodeWaitsFor(StrEnum):
     """An operator has paused the dispatch of commands."""
     RECOVERY = "recovery"
     """The database may have lost commands that the rollout has sent."""
+    CEPH = "ceph"
+    """The next node runs a Ceph monitor or OSD, and the cluster cannot spare it now."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -109,6 +111,8 @@ def _reason(rollout: RolloutSnapshot, node: NodeSnapshot) -> NodeWaitsFor:
         return NodeWaitsFor.UPGRADE_ONLY
     if node.other_work:
         return NodeWaitsFor.OTHER_WORKFLOW
+    if waits_for is WaitsFor.CEPH:
+        return NodeWaitsFor.CEPH
     if waits_for in _KEPT_SLOTS or (waits_for in {WaitsFor.CANARIES, WaitsFor.SOAK} and not node.canary):
         return NodeWaitsFor(waits_for.value)
     return NodeWaitsFor.ROOM
@@ -117,7 +121,7 @@ def _reason(rollout: RolloutSnapshot, node: NodeSnapshot) -> NodeWaitsFor:
 def _sentence(reason: NodeWaitsFor, rollout: RolloutSnapshot, node: NodeSnapshot) -> str:
     until = "" if rollout.waits_until_ms is None else describe_moment(rollout.waits_until_ms)
     match reason:
-        case NodeWaitsFor.PAUSED | NodeWaitsFor.HALTED | NodeWaitsFor.DISPATCH:
+        case NodeWaitsFor.PAUSED | NodeWaitsFor.HALTED | NodeWaitsFor.DISPATCH | NodeWaitsFor.CEPH:
             return rollout.message
         case NodeWaitsFor.RECOVERY:
             return "the database may have lost its turn: see `better-compute recovery list`"

@@ -129,12 +129,13 @@ async def resume(
     max_concurrency: str | None = None,
     max_failures: str | None = None,
     admin: bool = False,
+    ignore_ceph: bool = False,
 ) -> None:
     """Resume a paused or halted rollout despite earlier failures. A running one only gets the new limits.
 
     If it needs approval, its limits can only be lowered, and its failures keep counting.
     If the id names a batch that an older CLI left with unreleased commands, that batch becomes a rollout.
-    `admin`: the caller has the role admin.
+    `admin`: the caller has the role admin. `ignore_ceph`: from now on, reboot Ceph servers whatever its health.
     """
     async with context.database.transaction() as transaction:
         rollout = await rollouts.lock_waiting(transaction, rollout_id=rollout_id)
@@ -172,6 +173,9 @@ async def resume(
             await recovery.release_rollout(transaction, rollout_id)
         await rollouts.set_state(transaction, rollout_id=rollout_id, state=RolloutState.RUNNING, changed_by=asked_by)
         details = {"retry_failed": retry_failed, **limits}
+        if ignore_ceph:
+            await rollouts.ignore_ceph(transaction, rollout_id=rollout_id)
+            details["ignore_ceph"] = True
         await _audit(context, transaction, "rollout.resume", rollout_id, asked_by, details)
         event = {"by": asked_by, "resumed": True}
         await _publish(context, transaction, telemetry.EVENT_ROLLOUT_STARTED, rollout, event)

@@ -124,6 +124,8 @@ class StoredRollout(RolloutTerms):
     """
     restored: bool = False
     """It was open in a restored backup, and nobody has resumed it since."""
+    ignores_ceph: bool = False
+    """An operator lets it reboot Ceph servers whatever the cluster's health."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -565,6 +567,11 @@ async def reported_specs(queries: Queries, *, node_ids: Sequence[str], sections:
         )
         for row in rows
     ]
+
+
+async def ignore_ceph(transaction: Transaction, *, rollout_id: str) -> None:
+    """Let a locked rollout reboot Ceph servers whatever the cluster's health."""
+    await transaction.execute("rollouts.ignore_ceph", rollout_id=rollout_id)
 
 
 async def touch(transaction: Transaction, *, rollout_id: str) -> None:

@@ -170,7 +170,7 @@ const progress = (run, note, ...details) =>
   );
 
 /** @param {any} rollout @param {Group[]} reasons */
-function nextStep({ waits_for, waits_until, approvals_required, nodes }, reasons) {
+function nextStep({ waits_for, waits_until, approvals_required, nodes, message }, reasons) {
   const running = reasons.filter(({ state }) => state === "running").flatMap(({ first_nodes }) => first_nodes);
   if (approvals_required) {
     return h(
@@ -182,6 +182,7 @@ function nextStep({ waits_for, waits_until, approvals_required, nodes }, reasons
   if (["not-before", "window", "soak", "pause"].includes(waits_for) && waits_until) return ["at ", time(waits_until)];
   if (waits_for === "dispatch-paused") return "when dispatch is resumed";
   if (waits_for === "recovery") return "when you resume it, or the database turns out to have lost nothing";
+  if (waits_for === "ceph") return `when Ceph can spare a server (${message})`;
   if (waits_for === "matches") return "when another node matches";
   if (waits_for === "changed-nodes") return "when the nodes that disconnected after their change are back";
   if (waits_for === "canaries") return "when the canaries have succeeded";

@@ -113,6 +113,8 @@ class StorageAgent:
             used_bytes=pool.used_bytes,
             available_bytes=pool.available_bytes,
             fullness=pool.fullness,
+            server_addresses=sorted(pool.server_addresses),
+            degradation=pool.degradation,
             fences=await fences.list_and_reapply_fences(cluster),
         )
         # `seal_to` is the public key that encrypts the probes' keys. Without it, the probes stay as they are.

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from bettercompute.daemon.handlers import HandlerFailed
-from bettercompute.daemon.storage import answers, capabilities
+from bettercompute.daemon.storage import answers, capabilities, health
 from bettercompute.daemon.storage.cluster import Grant, Image, PoolDescription
 from bettercompute.daemon.storage.programs import CephPrograms, Login, failure
 from bettercompute.protocol import messages, pool_probes
@@ -69,6 +69,8 @@ class CephCluster:
             available_bytes=_available_bytes(pools[reply["data pool"]], usage),
             fullness="full" if "full" in flags else "nearfull" if flags & {"nearfull", "backfillfull"} else "ok",
             own_addresses=answers.parse_addresses(reply["own"]),
+            server_addresses=health.server_addresses(reply),
+            degradation=health.describe_degradation(reply, pools.values()),
         )
 
     async def check(self) -> list[messages.HostCheck]:
@@ -204,6 +206,10 @@ class CephCluster:
         users = await self.programs.call("users")
         found = (capabilities.parse_grant(name.removeprefix("client."), osds) for name, osds in users.items())
         return [grant for grant in found if grant is not None]
+
+    async def services_at(self, address: str) -> list[str]:
+        """Return the live metadata servers and gateways at an IP address."""
+        return health.find_services({prefix: await self._ask(prefix) for prefix in ("fs dump", "status")}, address)
 
     async def block(self, address: str) -> None:
         """Blocklist an IP address."""

@@ -56,6 +56,8 @@ class PoolDescription:
     fullness: str
     own_addresses: frozenset[str]
     """The IP addresses from which the agent reaches Ceph."""
+    server_addresses: frozenset[str]
+    degradation: str
 
 
 class Cluster(Protocol):
@@ -144,6 +146,10 @@ class Cluster(Protocol):
 
     async def probe_image(self, address: str) -> Image:
         """Return the image on which a host tries this pool, and make it if there is none."""
+        ...
+
+    async def services_at(self, address: str) -> list[str]:
+        """Return the metadata servers and gateways that a fence of an IP address would stop. Dead ones stay a while."""
         ...
 
     async def block(self, address: str) -> None:

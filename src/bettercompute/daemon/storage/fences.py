@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -85,9 +85,12 @@ class Fences:
                 why = f"this agent runs at {requested.address}, and cannot fence itself: add one on another machine"
                 raise HandlerFailed("runs-ceph", why)
             if not forced:
+                # Ask before the watchers are checked, so that a failure to answer restarts the wait.
+                services = await cluster.services_at(requested.address)
                 outcome = await self._reason_to_wait(cluster, payload, earlier)
                 if outcome:
                     return messages.StorageFenceResult(outcome=outcome, fence=requested)
+                _refuse_live_services(services, address=requested.address)
                 changes[RECENT_FENCES] = self._add_recent_fence(stored[RECENT_FENCES])
             record = FenceRecord(FenceState.FENCING, messages.StorageFence(fenced_at_ms=self.clock.now_ms()))
         record.fence.number = requested.number
@@ -167,6 +170,16 @@ def _validated_record_name(fence: messages.StorageFence) -> str:
     if not fence.number:
         raise HandlerFailed("bad-request", "a fence needs a number")
     return FENCES + fence.address
+
+
+def _refuse_live_services(services: Sequence[str], *, address: str) -> None:
+    """Raise `HandlerFailed` if a fence would stop a file system or an object store, whose users need no failover."""
+    if services:
+        raise HandlerFailed(
+            "runs-ceph",
+            f"Ceph still hears from {', '.join(services)} at {address}, which a fence would cut off: "
+            "start the host's bcd, or run `capacity lost`",
+        )
 
 
 async def _is_watching(cluster: Cluster, address: str) -> bool:

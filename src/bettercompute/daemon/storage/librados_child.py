@@ -75,7 +75,8 @@ class _Pool:
         return json.loads(output) if output.strip() else None
 
     def describe(self) -> dict[str, Any]:
-        answers = {name: self.ask({"prefix": name}) for name in ("mon dump", "mon versions", "osd dump", "df")}
+        prefixes = ("mon dump", "mon versions", "osd dump", "df", "status")
+        answers = {prefix: self.ask({"prefix": prefix}) for prefix in prefixes}
         return {**answers, "own": self.own_addresses(), "data pool": self._default_data_pool()}
 
     def record_data_pool(self, image_id: str) -> None:

@@ -39,7 +39,7 @@ class SimulatedCluster:
             return SIMULATED_FSID
 
     async def describe(self) -> PoolDescription:
-        """Describe a healthy cluster, unless it is full."""
+        """Describe the cluster with its injected faults."""
         async with self._call() as state:
             used_bytes = sum(len(image.content) for image in state.images.values())
             return PoolDescription(
@@ -50,6 +50,8 @@ class SimulatedCluster:
                 available_bytes=0 if state.full else _SIZE_BYTES - used_bytes,
                 fullness="full" if state.full else "ok",
                 own_addresses=frozenset({_MONITOR}),
+                server_addresses=frozenset({_MONITOR, *state.osd_addresses}),
+                degradation=state.degradation,
             )
 
     async def check(self) -> list[messages.HostCheck]:
@@ -158,6 +160,11 @@ class SimulatedCluster:
         """Return the image with which a host tests the pool. The simulation stores nothing for it."""
         image_id = hashlib.sha256(f"{self._pool}/{address}".encode()).hexdigest()[:12]
         return Image(pool=self._pool, name=pool_probes.image_name(address), id=image_id)
+
+    async def services_at(self, address: str) -> list[str]:
+        """Return the metadata servers and gateways at an IP address."""
+        async with self._call() as state:
+            return list(state.services.get(address, ()))
 
     async def block(self, address: str) -> None:
         """Blocklist an IP address."""

@@ -46,6 +46,8 @@ class Outcome(Generic[_Result]):
     ended: bool
     result: _Result | None = None
     """Only if the agent has signed that the command succeeded."""
+    asked_at_ms: int = 0
+    """With a `result`: when the command was created. The result describes some moment after that."""
     reason: str = ""
     message: str = ""
     is_stranded: bool = False
@@ -143,4 +145,5 @@ async def outcome(queries: Queries, command_id: str, result_type: type[_Result])
         return Outcome(node_id=node_id, ended=True, reason=reason, message=command.message, is_declined=is_declined)
     if not await is_result_signed(queries, command):
         return Outcome(node_id=node_id, ended=True, reason="unsigned", message="it has not signed its result")
-    return Outcome(node_id=node_id, ended=True, result=result_type.FromString(command.result or b""))
+    result = result_type.FromString(command.result or b"")
+    return Outcome(node_id=node_id, ended=True, result=result, asked_at_ms=command.created_at_ms)

@@ -18,7 +18,7 @@ from bettercompute.protocol.kinds import HOUR_MS, MINUTE_MS, STORAGE_DISK_KIND, 
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.storage import agents, checks, disks, forgotten, probes, snapshots, volume_bills
-from bettercompute.store import pool_disks, pool_probes, pools
+from bettercompute.store import pool_disks, pool_health, pool_probes, pools
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.pool_disks import Attachment, Disk
 from bettercompute.store.pools import Pool
@@ -94,6 +94,7 @@ async def reconcile_pool(context: ServiceContext, transaction: Transaction, name
     if pool is None or not pool.is_due or pool.command_id != unlocked.command_id:
         return  # another worker was faster
     if outcome is not None and outcome.ended:
+        await _record_health(transaction, pool, outcome)
         problem, due_in_ms = ("", STATUS_EVERY_MS) if outcome.result else (outcome.problem, _STATUS_RETRY_MS)
         if outcome.result is not None and (
             await probes.needs_more_keys(transaction, name, outcome.result)
@@ -143,6 +144,22 @@ async def record_pool_status(transaction: Transaction, name: str, status: messag
     await pools.set_status(transaction, name, status)
     # Send each removed disk to the agent again. Its row is deleted, and its space freed, when the agent answers.
     await pool_disks.change(transaction, status.removed_disk_ids)
+
+
+async def _record_health(
+    transaction: Transaction, pool: Pool, outcome: agents.Outcome[messages.StorageStatusResult]
+) -> None:
+    """Store whether a locked pool's cluster can spare a server. An agent that does not say so has not said yes."""
+    if (status := outcome.result) is None or status.fsid != pool.fsid:
+        return
+    too_old = f"the bcd of the storage agent {outcome.node_id} is too old to report Ceph's health: upgrade it"
+    await pool_health.put(
+        transaction,
+        pool.name,
+        server_addresses=status.server_addresses,
+        degradation=status.degradation if status.server_addresses else too_old,
+        asked_at_ms=outcome.asked_at_ms,
+    )
 
 
 def desired_disk_state(disk: Disk, attachments: Sequence[Attachment]) -> messages.StorageDisk:

@@ -26,6 +26,7 @@ from bettercompute.services import occupancy
 from bettercompute.services.capacity import hosts
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.migration import drains
+from bettercompute.services.storage import reboots
 from bettercompute.services.workflow_types import capacity_recheck
 from bettercompute.services.workflow_types.command import CommandWork, fail_incapable, send
 from bettercompute.services.workflow_types.work import ACTOR, cancel_commands
@@ -147,7 +148,7 @@ class Turn:
         if is_returning and facts.is_present and not facts.unfit:
             unproven, check_data = await self._check_return(transaction, facts)
             facts = replace(facts, unproven=unproven)
-        match draining.next_step(facts):
+        match await self._unless_ceph_objects(transaction, draining.next_step(facts)):
             case draining.Drain(message):
                 drain_data = await self._keep_draining(transaction)
                 return await self._store_progress(
@@ -178,6 +179,14 @@ class Turn:
                 return await self._store_progress(transaction, "", sent=sent, phase=Phase.COMMAND)
             case EndWorkflow() as step:
                 return await self._end(transaction, step)
+
+    async def _unless_ceph_objects(self, transaction: Transaction, step: draining.Step) -> draining.Step:
+        """Keep the host drained, and send no command, while its Ceph cluster cannot spare it."""
+        if isinstance(step, draining.Send) and (
+            held := await reboots.hold_back(transaction, self.rollout, [self.node], reboots_now=True)
+        ):
+            return draining.Drain(f"the host is empty, and waits for Ceph: {held[self.node.subject]}")
+        return step
 
     async def _facts(self, transaction: Transaction, *, why_held: str, paused_until_ms: int) -> Facts:
         rollout, node_id = self.rollout, self.node.subject

@@ -56,7 +56,7 @@ SELECT r.rollout_id, r.type, r.kind, r.sections, r.skip_occupied, r.drain_select
        r.created_by, to_ms(r.created_at) AS created_at_ms, to_ms(r.changed_at) AS changed_at_ms, l.leader,
        to_ms(r.ended_at) AS ended_at_ms, r.revision, to_ms(compute_now()) AS now_ms, r.version, r.canaries_named,
        to_ms(coalesce(r.first_not_after, r.not_after)) AS first_not_after_ms, r.watch_ms, r.pause_ms, r.step_error,
-       NOT still_allowed(l.leader, NULL) AS operator_token_revoked, r.restored,
+       NOT still_allowed(l.leader, NULL) AS operator_token_revoked, r.restored, r.ignores_ceph,
        CASE WHEN r.type = 'deploy' THEN r.payload ->> 'image' ELSE '' END AS image,
        CASE WHEN r.type = 'follow' THEN r.payload ->> 'selector' END AS follows
   FROM rollouts r CROSS JOIN LATERAL (SELECT coalesce(nullif(r.changed_by, ''), r.created_by) AS leader) l
@@ -307,6 +307,10 @@ UPDATE workflows SET data = data || '{"excluded": true}' WHERE workflow_id = :wo
 UPDATE rollouts SET at_once = :at_once, failures_max = :failures_max, not_after = at_ms(:not_after_ms::bigint),
        first_not_after = coalesce(first_not_after, not_after)
  WHERE rollout_id = :rollout_id;
+
+-- name: rollouts.ignore_ceph
+-- other: under the rollout's lock
+UPDATE rollouts SET ignores_ceph = true WHERE rollout_id = :rollout_id;
 
 -- name: rollouts.nodes
 -- other: read; a page of the rollout's nodes. A new rollout has no statistics, so with a known limit the planner would

@@ -103,6 +103,16 @@ async def test_an_agent_never_fences_its_own_address(agents):
     assert [await agents.refusal(command(1, own)) for command in (fence, force)] == ["runs-ceph"] * 2
 
 
+async def test_a_live_gateway_holds_a_fence_back_until_it_is_gone_or_the_fence_is_forced(agents):
+    agents.ceph.state.services |= {A: ["rgw.a"], B: ["mds.b"]}
+    await look_after(agents, 0, fence(1, A))
+    agents.pass_time(60)
+    assert (await agents.refusal(fence(1, A)), agents.ceph.state.blocklist) == ("runs-ceph", {})
+    assert await agents.outcome(force(1, B)) == "fenced"
+    del agents.ceph.state.services[A]
+    assert await agents.outcome(fence(1, A)) == "fenced"
+
+
 async def test_only_its_own_number_lifts_a_fence_and_a_late_command_sets_none(agents):
     await agents.run(force(5))
     assert [await agents.refusal(late) for late in (unfence(4), unfence(6), force(4))] == [

@@ -2713,6 +2713,8 @@ class StorageStatusResult(_message.Message):
     REMOVED_DISK_IDS_FIELD_NUMBER: _builtins.int
     PROBES_FIELD_NUMBER: _builtins.int
     MAKES_PROBES_FIELD_NUMBER: _builtins.int
+    SERVER_ADDRESSES_FIELD_NUMBER: _builtins.int
+    DEGRADATION_FIELD_NUMBER: _builtins.int
     fsid: _builtins.str
     """The id of the cluster."""
     ceph_version: _builtins.str
@@ -2729,6 +2731,8 @@ class StorageStatusResult(_message.Message):
     """Further records follow."""
     makes_probes: _builtins.bool
     """False: the agent is too old to make probes, or has failed to."""
+    degradation: _builtins.str
+    """Why I/O may hang if one more of those servers stops. Empty: the cluster has its full redundancy."""
     @_builtins.property
     def monitors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """As in `HostPool`."""
@@ -2749,6 +2753,10 @@ class StorageStatusResult(_message.Message):
     def probes(self) -> _containers.RepeatedCompositeFieldContainer[Global___StorageProbe]:
         """Some of the probes whose keys are not those that the payload names."""
 
+    @_builtins.property
+    def server_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The IP addresses of the cluster's monitors and OSDs. Empty: the agent is too old to report these or `degradation`."""
+
     def __init__(
         self,
         *,
@@ -2765,10 +2773,12 @@ class StorageStatusResult(_message.Message):
         removed_disk_ids: _abc.Iterable[_builtins.str] | None = ...,
         probes: _abc.Iterable[Global___StorageProbe] | None = ...,
         makes_probes: _builtins.bool = ...,
+        server_addresses: _abc.Iterable[_builtins.str] | None = ...,
+        degradation: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["available_bytes", b"available_bytes", "ceph_version", b"ceph_version", "disks", b"disks", "fences", b"fences", "fsid", b"fsid", "fullness", b"fullness", "has_more", b"has_more", "makes_probes", b"makes_probes", "monitors", b"monitors", "osds", b"osds", "probes", b"probes", "removed_disk_ids", b"removed_disk_ids", "used_bytes", b"used_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["available_bytes", b"available_bytes", "ceph_version", b"ceph_version", "degradation", b"degradation", "disks", b"disks", "fences", b"fences", "fsid", b"fsid", "fullness", b"fullness", "has_more", b"has_more", "makes_probes", b"makes_probes", "monitors", b"monitors", "osds", b"osds", "probes", b"probes", "removed_disk_ids", b"removed_disk_ids", "server_addresses", b"server_addresses", "used_bytes", b"used_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,67 @@
+"""Decide whether a rollout may reboot a *Ceph server*, which is a node with a monitor or an OSD of a storage pool.
+
+If two servers are down, or one while the other's data is still being recovered, every VM of the pool can hang.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from bettercompute.rollouts.draining import reboot_wait_ms
+
+__all__: list[str] = []
+
+# Ceph takes 20 s to notice a silent OSD and 30 s for a manager. Until then it reports the health from before.
+SETTLE_MS: Final = 60_000
+STATUS_AGE_MS_MAX: Final = 60_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PoolHealth:
+    """The Ceph cluster of one storage pool. Times are on the database's clock, and 0 means never."""
+
+    name: str
+    monitors: Sequence[str]
+    server_addresses: Sequence[str] | None
+    """None: no storage agent has reported them."""
+    degradation: str
+    """Why the cluster cannot spare a server. Empty: it can."""
+    asked_at_ms: int
+    """When the status with that `degradation` was requested. Its answer may have arrived much later."""
+    problem: str
+    """Why the last request for a status has failed."""
+    is_rebooting: bool
+    """Some rollout has sent a server its command, and that server's turn has not ended."""
+    rebooted_at_ms: int
+    """When the last such turn ended."""
+
+
+def may_reboot(kind: str, *, drains: bool, watch_ms: int) -> bool:
+    """Return whether a rollout reboots its nodes, or awaits a reboot by its script."""
+    return kind == "node.reboot" or (drains and reboot_wait_ms(kind, watch_ms=watch_ms) > 0)
+
+
+def may_serve(pool: PoolHealth, addresses: Collection[str], *, ignores_health: bool) -> bool:
+    """Return whether a node with these IP addresses must be treated as a server of the pool."""
+    if pool.server_addresses is not None:
+        return any(address in pool.server_addresses for address in addresses)
+    # Any node may have an OSD, and only the operator can overrule that.
+    return not ignores_health or any(monitor.rpartition(":")[0].strip("[]") in addresses for monitor in pool.monitors)
+
+
+def why_wait(pool: PoolHealth, *, ignores_health: bool, now_ms: int) -> str:
+    """Return why no server of the pool may reboot now. Empty: one may."""
+    if pool.is_rebooting:
+        return "another of its Ceph servers is rebooting"
+    settled_at_ms = pool.rebooted_at_ms + SETTLE_MS
+    if now_ms < settled_at_ms:
+        return "one of its Ceph servers has just rebooted"
+    if ignores_health:
+        return ""
+    if pool.problem:
+        return f"its health is unknown: {pool.problem}"
+    if pool.asked_at_ms < max(settled_at_ms, now_ms - STATUS_AGE_MS_MAX):
+        return "a storage agent has yet to report its present health"
+    return pool.degradation

@@ -1,0 +1,31 @@
+-- The health of each pool's Ceph cluster, and the reboot of its servers.
+
+-- name: pool_health.get
+-- other: read; one pool, or all. A workflow that is retried waits or drains again, and has no end
+SELECT p.name, p.monitors, p.server_addresses, p.degradation, coalesce(to_ms(p.degradation_at), 0) AS asked_at_ms,
+       p.problem, coalesce(w.state = 'running' AND NOT w.data @> '{"phase": "draining"}', false) AS is_rebooting,
+       coalesce(to_ms(coalesce(w.ended_at, w.started_at)), 0) AS rebooted_at_ms
+  FROM pools p LEFT JOIN LATERAL (SELECT * FROM workflows WHERE workflow_id = p.reboot_workflow_id LIMIT 1) w ON true
+ WHERE p.fsid <> '' AND (:name::text IS NULL OR p.name = :name) ORDER BY p.name;
+
+-- name: pool_health.try_lock
+-- other: keeps two rollouts from each rebooting a server; it does not wait, because the rollout may hold hosts' locks
+SELECT name FROM pools WHERE name = :name FOR NO KEY UPDATE SKIP LOCKED;
+
+-- name: pool_health.put
+-- other: under the pool's lock, from a result whose signature was verified
+UPDATE pools
+   SET server_addresses = coalesce(:server_addresses::text[], server_addresses), degradation = :degradation,
+       degradation_at = at_ms(:asked_at_ms::bigint)
+ WHERE name = :name;
+
+-- name: pool_health.set_rebooting
+-- other: under the pool's lock
+UPDATE pools SET reboot_workflow_id = :workflow_id WHERE name = :name;
+
+-- name: pool_health.request_status
+-- other: does not wait for the pool's lock, because the rollout's next step asks again
+UPDATE pools SET due_at = compute_now()
+ WHERE name = (SELECT name FROM pools WHERE name = :name AND due_at > compute_now() AND problem = ''
+                  FOR NO KEY UPDATE SKIP LOCKED)
+RETURNING name;

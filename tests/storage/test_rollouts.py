@@ -1,0 +1,83 @@
+"""A rollout reboots one Ceph server at a time, and only after a storage agent has reported full redundancy."""
+
+from dataclasses import replace
+
+import pytest
+
+from bettercompute.controllers import rollouts as controller
+from bettercompute.daemon.storage.simulated import SimulatedCluster
+from bettercompute.rollouts import ceph_servers
+from bettercompute.services.storage import reboots
+from tests.instances.hosting_site import until
+
+DEGRADED = "7 of 32 placement groups are degraded or inactive"
+
+
+@pytest.fixture(autouse=True)
+def quick_steps(monkeypatch):
+    monkeypatch.setattr(controller, "INTERVAL_MS", 250)
+    monkeypatch.setattr(ceph_servers, "SETTLE_MS", 0)
+    monkeypatch.setattr(reboots, "_STATUS_EVERY_MS", 250)
+
+
+async def begin(storage, *nodes, **fields):
+    body = {"kind": "node.reboot", "nodes": list(nodes), "max_concurrency": "1", **fields}
+    return "rollouts/" + (await storage.ask("POST", "rollouts", body))["rollout_id"]
+
+
+async def says(storage, path, text):
+    """Wait until the rollout has this message or state, or is over. Return how many nodes have rebooted."""
+
+    async def shown():
+        rollout = await storage.ask("GET", path)
+        return rollout if text in rollout["message"] or rollout["ended_at"] else None
+
+    rollout = await until(shown)
+    assert text in rollout["message"] or text == rollout["state"], rollout
+    return rollout["nodes"]["succeeded"]
+
+
+async def test_the_next_server_waits_until_ceph_has_recovered(storage, monkeypatch):
+    describe, has_recovered = SimulatedCluster.describe, False
+
+    async def degraded_by_a_reboot(cluster):
+        has_rebooted = await storage.database.query("SELECT FROM commands WHERE kind = 'node.reboot'")
+        return replace(await describe(cluster), degradation=DEGRADED if has_rebooted and not has_recovered else "")
+
+    monkeypatch.setattr(SimulatedCluster, "describe", degraded_by_a_reboot)
+    storage.ceph.state.osd_addresses += ["192.0.2.1", "192.0.2.2"]
+    await storage.add_pool()
+    path = await begin(storage, "h1", "h2", max_concurrency="2")
+    assert await says(storage, path, f"pool fast: {DEGRADED}") == 1
+    _, waiting = (await storage.ask("GET", f"{path}/nodes"))["items"]
+    assert (waiting["node_id"], waiting["reason"]) == ("h2", "ceph")
+    has_recovered = True
+    assert await says(storage, path, "succeeded") == 2
+
+
+@pytest.mark.long
+async def test_a_degraded_cluster_holds_only_reboots_of_its_servers_until_an_operator_decides(storage):
+    storage.ceph.state.osd_addresses.append("192.0.2.1")
+    storage.ceph.state.degradation = DEGRADED
+    await storage.add_pool()
+    path = await begin(storage, "h1")
+    assert await says(storage, path, DEGRADED) == 0
+    assert await says(storage, await begin(storage, "h2"), "succeeded") == 1
+    assert await says(storage, await begin(storage, "h1", kind="inventory.refresh"), "succeeded") == 1
+    await storage.ask("POST", f"{path}/resume", {"ignore_ceph": True})
+    assert await says(storage, path, "succeeded") == 1
+
+
+@pytest.mark.long
+async def test_an_agent_of_0_5_0_does_not_vouch_for_ceph(storage, monkeypatch):
+    describe = SimulatedCluster.describe
+
+    async def without_health(cluster):
+        return replace(await describe(cluster), server_addresses=frozenset())
+
+    monkeypatch.setattr(SimulatedCluster, "describe", without_health)
+    await storage.add_pool()
+    path = await begin(storage, "h1")
+    assert await says(storage, path, "s1 is too old") == 0
+    monkeypatch.setattr(SimulatedCluster, "describe", describe)
+    assert await says(storage, path, "succeeded") == 1
