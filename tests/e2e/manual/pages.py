@@ -90,6 +90,7 @@ SECTIONS_LEFT_OUT = {
     ("lost-hosts.md", "Recover a VM"): _NEEDS_AN_OUTAGE,
     ("lost-hosts.md", "Declare a host lost"): _NEEDS_AN_OUTAGE,
     ("patching-hosts.md", "Reboot many hosts"): "reboots hosts; `make test-host` does",
+    ("patching-hosts.md", "Reboot Ceph servers"): "needs a degraded Ceph; tests/storage/test_rollouts.py simulates one",
     **{
         ("continuous-backup.md", heading): "runs on the server; test_continuous_backup.py and test_lost_server.py do it"
         for heading in ("Turn it on", "Check it", "Restore on a new server", "Go back to a time")
