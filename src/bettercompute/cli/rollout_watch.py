@@ -57,7 +57,7 @@ class RolloutWatch:
         """The nodes whose end has been reported to `progress`."""
         self._reported_waiting = False
         self._reported_pause = ""
-        self._reported_ceph = False
+        self._reported_ceph = ""
         self._reported_error = ""
         self._shows_steps = steps and rollout["type"] in MACHINE_TYPES
         self._steps: dict[str, str] = {}
@@ -163,7 +163,7 @@ class RolloutWatch:
         if pause and pause != self._reported_pause:
             output.note(output.one_line(f"{pause}: no further node is asked; see `better-compute dispatch show`"))
         self._reported_pause = pause
-        self._report_wait_for_ceph(before)
+        self._report_wait_for_ceph()
         error = rollout.get("step_error", "")
         if error and error != self._reported_error:
             output.note(output.one_line(f"the rollout's next step keeps failing, and is retried: {error}"))
@@ -176,11 +176,11 @@ class RolloutWatch:
                 f"{self._id} --state waiting` says why"
             )
 
-    def _report_wait_for_ceph(self, before: dict[str, Any]) -> None:
-        waits, message = self.rollout["waits_for"] == "ceph", self.rollout["message"]
-        if waits and (not self._reported_ceph or message != before["message"]):
-            output.note(output.one_line(f"waiting for Ceph: {message}"))
-        self._reported_ceph = waits
+    def _report_wait_for_ceph(self) -> None:
+        why = self.rollout["message"] if self.rollout["waits_for"] == "ceph" else ""
+        if why and why != self._reported_ceph:
+            output.note(output.one_line(f"waiting for Ceph: {why}"))
+        self._reported_ceph = why
 
 
 @dataclass(frozen=True, slots=True)
