@@ -69,15 +69,26 @@ async def test_a_degraded_cluster_holds_only_reboots_of_its_servers_until_an_ope
 
 
 @pytest.mark.long
-async def test_an_agent_of_0_5_0_does_not_vouch_for_ceph(storage, monkeypatch):
+async def test_an_agent_of_0_5_0_holds_no_rollout_but_cannot_vouch_for_known_servers(storage, monkeypatch):
     describe = SimulatedCluster.describe
 
     async def without_health(cluster):
         return replace(await describe(cluster), server_addresses=frozenset())
 
     monkeypatch.setattr(SimulatedCluster, "describe", without_health)
+    storage.ceph.state.osd_addresses.append("192.0.2.1")
+    storage.ceph.state.degradation = DEGRADED
     await storage.add_pool()
+    assert await says(storage, await begin(storage, "h2"), "succeeded") == 1
+
+    monkeypatch.setattr(SimulatedCluster, "describe", describe)
+    await storage.database.query("UPDATE pools SET due_at = compute_now()")
+    await until(lambda: storage.database.query("SELECT FROM pools WHERE server_addresses IS NOT NULL"))
     path = await begin(storage, "h1")
+    assert await says(storage, path, DEGRADED) == 0
+
+    monkeypatch.setattr(SimulatedCluster, "describe", without_health)
     assert await says(storage, path, "s1 is too old") == 0
+    storage.ceph.state.degradation = ""
     monkeypatch.setattr(SimulatedCluster, "describe", describe)
     assert await says(storage, path, "succeeded") == 1

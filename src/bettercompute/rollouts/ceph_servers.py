@@ -37,6 +37,11 @@ class PoolHealth:
     rebooted_at_ms: int
     """When the last such turn ended."""
 
+    @property
+    def has_only_old_agents(self) -> bool:
+        """Whether the statuses so far are from agents of 0.5.0 or older. Rollouts must go on working with those."""
+        return self.server_addresses is None and self.asked_at_ms > 0
+
 
 def may_reboot(kind: str, *, drains: bool, watch_ms: int) -> bool:
     """Return whether a rollout reboots its nodes, or awaits a reboot by its script."""
@@ -47,8 +52,9 @@ def may_serve(pool: PoolHealth, addresses: Collection[str], *, ignores_health: b
     """Return whether a node with these IP addresses must be treated as a server of the pool."""
     if pool.server_addresses is not None:
         return any(address in pool.server_addresses for address in addresses)
-    # Any node may have an OSD, and only the operator can overrule that.
-    return not ignores_health or any(monitor.rpartition(":")[0].strip("[]") in addresses for monitor in pool.monitors)
+    if not (pool.has_only_old_agents or ignores_health):
+        return True  # until the first status arrives, any node may have an OSD
+    return any(monitor.rpartition(":")[0].strip("[]") in addresses for monitor in pool.monitors)
 
 
 def why_wait(pool: PoolHealth, *, ignores_health: bool, now_ms: int) -> str:
@@ -58,7 +64,7 @@ def why_wait(pool: PoolHealth, *, ignores_health: bool, now_ms: int) -> str:
     settled_at_ms = pool.rebooted_at_ms + SETTLE_MS
     if now_ms < settled_at_ms:
         return "one of its Ceph servers has just rebooted"
-    if ignores_health:
+    if ignores_health or pool.has_only_old_agents:
         return ""
     if pool.problem:
         return f"its health is unknown: {pool.problem}"
