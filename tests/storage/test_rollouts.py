@@ -8,6 +8,7 @@ from bettercompute.controllers import rollouts as controller
 from bettercompute.daemon.storage.simulated import SimulatedCluster
 from bettercompute.rollouts import ceph_servers
 from bettercompute.services.storage import reboots
+from bettercompute.store import pool_health
 from tests.instances.hosting_site import until
 
 DEGRADED = "7 of 32 placement groups are degraded or inactive"
@@ -75,6 +76,12 @@ async def test_an_agent_of_0_5_0_holds_no_rollout_but_cannot_vouch_for_known_ser
     async def without_health(cluster):
         return replace(await describe(cluster), server_addresses=frozenset())
 
+    async def knows_servers():
+        async with storage.database.transaction() as transaction:
+            await pool_health.request_status(transaction, "fast")
+            [pool] = await pool_health.list_all(transaction)
+        return pool.server_addresses
+
     monkeypatch.setattr(SimulatedCluster, "describe", without_health)
     storage.ceph.state.osd_addresses.append("192.0.2.1")
     storage.ceph.state.degradation = DEGRADED
@@ -82,8 +89,7 @@ async def test_an_agent_of_0_5_0_holds_no_rollout_but_cannot_vouch_for_known_ser
     assert await says(storage, await begin(storage, "h2"), "succeeded") == 1
 
     monkeypatch.setattr(SimulatedCluster, "describe", describe)
-    await storage.database.query("UPDATE pools SET due_at = compute_now()")
-    await until(lambda: storage.database.query("SELECT FROM pools WHERE server_addresses IS NOT NULL"))
+    await until(knows_servers)
     path = await begin(storage, "h1")
     assert await says(storage, path, DEGRADED) == 0
 
