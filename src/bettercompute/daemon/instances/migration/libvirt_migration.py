@@ -145,7 +145,7 @@ class LibvirtMigration:
         flags = _flags(plan, _SENDING)
         perform = job.connection.call(Procedure.PERFORM, job.domain, uint(0), parameters(values), request_cookie, flags)
         try:
-            await run_with_background(perform, _watch(job.domain, progress))
+            await run_with_background(perform, _watch(job.domain, progress, memory_bytes=plan.entry.memory_bytes))
         except InstanceFailed:
             if await _is_off(NAME_PREFIX + plan.entry.allocation_id):
                 raise guest_ended_error() from None
@@ -247,7 +247,16 @@ async def _is_migrating_out(name: str, *, timeout_s: float) -> bool:
     return re.search(r"Operation:\s+Outgoing migration", job) is not None
 
 
-async def _watch(domain: bytes, progress: Callable[[int], None]) -> None:
+def _percent_copied(job: Mapping[str, int], *, memory_bytes: int) -> int:
+    """Return the progress of a migration that has begun to copy. It is at most 99."""
+    # libvirt counts the memory only once the disks are mirrored. Without it, the whole copy of memory would read 99.
+    uncounted_bytes = 0 if job.get("memory_total") else memory_bytes
+    remaining_bytes = job.get("data_remaining", 0) + uncounted_bytes
+    percent = 100 - 100 * remaining_bytes // (job["data_total"] + uncounted_bytes)
+    return min(max(percent, 0), 99)
+
+
+async def _watch(domain: bytes, progress: Callable[[int], None], *, memory_bytes: int) -> None:
     """Report the progress in percent, and fail if the copying of memory does not converge in time."""
     connection = await Connection.open()
     give_up_at = None  # set after the first pass over the memory
@@ -261,9 +270,8 @@ async def _watch(domain: bytes, progress: Callable[[int], None]) -> None:
                 if re.search(NOT_RUNNING, failure.message):
                     raise
                 job = {}
-            if total_bytes := job.get("data_total"):
-                percent = 100 - 100 * job.get("data_remaining", 0) // total_bytes
-                progress(min(max(percent, 0), 99))
+            if job.get("data_total"):
+                progress(_percent_copied(job, memory_bytes=memory_bytes))
             if give_up_at is None and job.get("memory_iteration", 0) > 1:
                 give_up_at = time.monotonic() + _CONVERGE_S
             if give_up_at is not None and time.monotonic() > give_up_at:

@@ -1,4 +1,4 @@
-"""The end of a migration on a host that is too busy for a real libvirt in a test."""
+"""What a real libvirt cannot be made to show in a test: a host that is too busy, and exact progress."""
 
 from bettercompute.daemon.instances.migration import libvirt_migration
 from bettercompute.daemon.instances.programs import ProgramFailed
@@ -17,3 +17,13 @@ async def test_a_host_whose_virsh_is_slow_finds_that_no_job_is_left(monkeypatch)
     monkeypatch.setattr(libvirt_migration, "virsh", slow_virsh)
     await libvirt_migration.LibvirtMigration(define=None).end("allocation", ends=None)
     assert asked[-1] == "domjobinfo"
+
+
+def test_mirrored_disks_are_only_their_share_of_the_progress():
+    def percent(**job):
+        return libvirt_migration._percent_copied(job, memory_bytes=600)
+
+    assert percent(data_total=200, data_remaining=200) == 0
+    assert percent(data_total=200, data_remaining=0) == 25
+    assert percent(data_total=800, data_remaining=400, memory_total=600) == 50
+    assert percent(data_total=800, data_remaining=0, memory_total=600) == 99
