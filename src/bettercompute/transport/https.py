@@ -99,6 +99,8 @@ def explain(error: BaseException, *, cure: str) -> str | None:
         if underlying is None:
             return None
         cause = underlying
+    if isinstance(cause, ssl.SSLEOFError | ssl.SSLZeroReturnError):
+        return None  # the connection has closed, as a load balancer closes it while it has no server
     if not isinstance(cause, ssl.SSLCertVerificationError):
         if cause.reason in _NOT_TLS:
             return "it does not speak TLS on this port: write http:// if that is intended, or use another port"

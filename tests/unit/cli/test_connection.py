@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import socketserver
 import ssl
+import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, nullcontext
 from datetime import timedelta
@@ -169,6 +171,24 @@ def test_what_is_wrong_with_tls_is_said(
         client = ApiClient(address=f"https://127.0.0.1:{server.server_port}", token="", ca_file=ca_file)
         with pytest.raises(Refused, match=words):
             client.get("/v1/nodes")
+
+
+class _HangsUp(socketserver.BaseRequestHandler):
+    def handle(self) -> None:
+        self.request.shutdown(socket.SHUT_WR)
+        while self.request.recv(4096):  # unread bytes would turn the end into a reset
+            pass
+
+
+def test_a_load_balancer_without_servers_is_an_outage_and_no_mistake(ca_file: Path) -> None:
+    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), _HangsUp) as balancer:
+        threading.Thread(target=balancer.serve_forever).start()
+        address = f"https://127.0.0.1:{balancer.server_address[1]}"
+        try:
+            with pytest.raises(Unavailable, match="did not answer"):
+                ApiClient(address=address, token="", ca_file=ca_file).get("/v1/nodes")
+        finally:
+            balancer.shutdown()
 
 
 @pytest.mark.parametrize(("scheme", "more"), [("http", ""), ("https", r"\. If an API proxy .*--ca-file")])
