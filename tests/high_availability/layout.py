@@ -34,7 +34,16 @@ SECTIONS = {
     "Start the servers": SERVERS,
     "Start the balancers": SERVERS,
 }
-PROGRAMS = ("etcd", "patroni", "haproxy", "keepalived", "openssl", "pgrep", "/usr/lib/postgresql/15/bin/postgres")
+PROGRAMS = (
+    "etcd",
+    "etcdctl",
+    "patroni",
+    "haproxy",
+    "keepalived",
+    "openssl",
+    "pgrep",
+    "/usr/lib/postgresql/15/bin/postgres",
+)
 STATE = "/var/lib/better-compute"
 BOUND_S = 180
 
@@ -71,7 +80,7 @@ class Layout:
 
     def start_databases(self):
         for name in ETCD_MEMBERS:
-            self._start_etcd(self.machines[name])
+            self.start_etcd(self.machines[name])
         for name in DATABASES:
             self._start_patroni(self.machines[name])
         primary, _ = self.database_machines()
@@ -90,7 +99,7 @@ class Layout:
             self._start_server(server)
         self.token = server1.run(f"cat {STATE}/operator-token").strip()
 
-    def _start_etcd(self, machine):
+    def start_etcd(self, machine):
         machine.start("etcd", "/usr/bin/etcd", user="etcd", environment_file="/etc/default/etcd")
 
     def _start_patroni(self, machine):
@@ -114,7 +123,7 @@ class Layout:
         """Give a machine its power back, and start its services."""
         machine.boot()
         if machine.name in ETCD_MEMBERS:
-            self._start_etcd(machine)
+            self.start_etcd(machine)
         if machine.name in SERVERS:
             self._start_server(machine)
         else:

@@ -69,6 +69,7 @@ SECTIONS_LEFT_OUT = {
             "Start the balancers",
             "Check it",
             "Rebuild a standby",
+            "Replace a machine",
         )
     },
     **{
