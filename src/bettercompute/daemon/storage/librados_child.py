@@ -14,6 +14,7 @@ import errno
 import importlib
 import json
 import os
+import re
 import signal
 import socket
 import sys
@@ -39,6 +40,15 @@ _DEFAULT_ORDER = 22
 _STRIPE_COUNT_MAX = 1 << 16
 # Reserved for documentation, and with a port and a nonce that no client has.
 _UNUSED_ADDRESS = "192.0.2.255:1/1"
+_STRING_OR_NON_FINITE = re.compile(rb'("(?:[^"\\]|\\.)*")|-?\b(?:inf|nan)\b')
+
+
+def _parse_answer(output: bytes) -> Any:
+    """Parse a monitor's JSON. Some releases print a pool's read balance as a bare `inf`, which becomes None."""
+    try:
+        return json.loads(output)
+    except json.JSONDecodeError:
+        return json.loads(_STRING_OR_NON_FINITE.sub(lambda found: found[1] or b"null", output))
 
 
 def _errno(error: Exception) -> int:
@@ -72,7 +82,7 @@ class _Pool:
         status, output, text = self._cluster.mon_command(json.dumps({**command, "format": "json"}), b"")
         if status:
             raise OSError(-status, text)
-        return json.loads(output) if output.strip() else None
+        return _parse_answer(output) if output.strip() else None
 
     def describe(self) -> dict[str, Any]:
         prefixes = ("mon dump", "mon versions", "osd dump", "df", "status")
