@@ -157,6 +157,19 @@ def test_a_rejected_build_is_skipped_until_the_publisher_has_another(images, mir
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("is_copied_later", [False, True])
+def test_a_build_without_a_copy_cannot_return_once_its_url_serves_another(images, mirror, is_copied_later):
+    add = ("add", "debian-13", "--mirror", mirror.url)
+    mirror.publish_catalog("debian-13", build(60))
+    images.run(*add, "--no-copy")
+    mirror.publish_catalog("debian-13", build(61))
+    images.run(*((*add, "--replace") if is_copied_later else ("refresh",)))
+    before = images.all()["debian-13"]
+    assert "has no copy" in images.run("refresh", "--back", "debian-13", exits=2).stderr
+    assert images.all()["debian-13"] == before
+
+
+@pytest.mark.long
 def test_a_rollback_undoes_a_replacement_by_a_file_and_a_rejected_build_is_named(images, mirror, tmp_path):
     def described():
         image = images.all()["debian-13"]

@@ -199,6 +199,7 @@ async def roll_back(context: ServiceContext, transaction: Transaction, name: str
         raise _not_found(name)
     if (previous := image.previous) is None:
         raise conflict(Code.WRONG_STATE, f"image {name} has no previous build", "add another with --replace")
+    _check_file_is_kept(image, previous)
     # A build without a source must not clear the hash that refreshes skip.
     rejected_hash = image.published_hash or image.rejected_hash
     restored = dataclasses.replace(
@@ -211,6 +212,14 @@ async def roll_back(context: ServiceContext, transaction: Transaction, name: str
     if (previous.os, previous.licences) != (image.os, image.licences):
         details |= {"os": previous.os, "licences": list(previous.licences)}
     await context.record(transaction, actor=asked_by, action="image.rollback", target=f"image/{name}", details=details)
+
+
+def _check_file_is_kept(image: Image, previous: Build) -> None:
+    """Refuse to return to a build that has no copy, if its URL has since served the current build."""
+    if previous.url in (image.url, image.source_url):
+        problem = f"the previous build of {image.name} has no copy, and its URL now serves the current build"
+        fix = f"get the old file, and run `better-compute images add {image.name} --replace` with its --file or --url"
+        raise conflict(Code.WRONG_STATE, problem, fix)
 
 
 async def remove(context: ServiceContext, name: str, *, removed_by: str, customer: str | None = None) -> None:
