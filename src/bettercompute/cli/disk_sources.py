@@ -12,6 +12,7 @@ import contextlib
 import json
 import os
 import re
+import shlex
 import stat
 import subprocess
 from collections.abc import AsyncIterator, Mapping
@@ -143,7 +144,8 @@ def _require_allowed_file(source: SourceDisk, name: str, *, named_in: str) -> tu
     for path, stated_format in source.other_files.items():
         if os.path.realpath(path) == named:
             return path, stated_format
-    fix = "if you trust that file, make one image of both with `qemu-img convert`"
+    option = f"--backing-file {shlex.quote(printable(named[:300]))}"
+    fix = f"if you trust that file, give {option}, or make one image of both with `qemu-img convert`"
     raise refuse_unreadable_source(
         source, f"it names the file {name[:300]}, which is not in the VM's configuration", fix
     )
