@@ -156,6 +156,32 @@ async def test_a_host_with_an_older_bcd_gets_neither_the_guest_nor_its_backup(sh
     assert "has only virtio devices" in await shop.refused("POST", "instances/other/rebuild", {"image": "nightly"})
 
 
+async def test_a_boot_order_outlasts_a_restore_and_needs_a_new_host(shop):
+    async with shop.database.transaction() as transaction:
+        wanted = capabilities.labels([*CLAIMS, capabilities.INSTANCE_BOOT_ORDER])
+        await nodes.change_labels(transaction, node_id="h1", source=nodes.SYSTEM, wanted=wanted)
+    devices = proxmox("pc")
+    devices.disks[1].boot_order = 2
+    two_disks = {"devices": kept_devices.as_request(devices), "volumes": [GIB]}
+    stream = shop.stream
+
+    async def stream_with_volume(backup_id):
+        return await stream(backup_id, [(await entry_of(shop, "shop")).volumes[0].volume_id])
+
+    shop.stream = stream_with_volume
+    await imported(shop, seed=None, **two_disks)
+    [manifest] = (json.loads(content) for name, content in shop.shelf.files.items() if name.endswith(".json"))
+    assert manifest["version"] == 7
+
+    twin = {"name": "twin", "source_uuid": UUID[:-1] + "4", "source_disk_bytes": GIB, **two_disks}
+    clone = {"name": "clone", "owner": "acme", "image": "nightly"}
+    for path, body in (("imports", twin), ("instances/shop/move", {"live": False}), ("instances", clone)):
+        assert capabilities.INSTANCE_BOOT_ORDER in await shop.refused("POST", path, body | {"node_id": "h2"})
+    again = await restored(shop, "clone")
+    places = {disk.volume_id: disk.boot_order for disk in again.kept_devices.disks}
+    assert places == {"": 0, again.volumes[0].volume_id: 2}
+
+
 async def with_backend(shop):
     """Add a private network, and make h2 a host of release 0.4.0."""
     network = {"name": "backend", "owner": "acme", "range": "10.0.0.0/24", "over_quota": True}

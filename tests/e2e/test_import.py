@@ -141,7 +141,11 @@ def test_a_linked_clone_comes_with_its_volumes_cloud_init_drive_and_uefi_variabl
     assert "its own cloud-init drive" in old.stack.run("instances", "show", f"web-{vmid}").stdout
 
     subprocess.run([*create, old.disks[vmid], clone], check=True)
-    assert "is not in the VM's configuration" in old.refusal(old.add({"virtio3": config["virtio3"]}), "--dry-run")
+    unlisted = old.add({"virtio3": config["virtio3"]})
+    said = " ".join(old.refusal(unlisted, "--dry-run").split())
+    assert "is not in the VM's configuration" in said
+    assert f"--backing-file {old.disks[vmid].resolve()}" in said
+    old.do(unlisted, "--dry-run", "--drop", "disk-sharing", "--backing-file", str(old.disks[vmid].resolve()))
     old.add_volume("local-lvm:vm-100-disk-3", iso(SEED), size_bytes=0)
     seed_as_disk = old.add({"virtio1": "local-lvm:vm-100-disk-3"})
     assert "give --seed FILE and --skip-disk virtio1" in old.refusal(seed_as_disk, "--dry-run")
@@ -159,6 +163,31 @@ def test_windows_keeps_secure_boot_and_its_clock_and_needs_a_new_tpm(old):
     instance = old.instance(vmid)
     expected = {"os": "windows", "timezone": "Europe/Berlin", "secure_boot": True, "tpm": True}
     assert {key: instance[key] for key in expected} == expected
+
+
+@long
+@pytest.mark.parametrize(("machine", "is_kept"), [("q35", True), ("pc", False)])
+def test_secure_boot_with_the_guests_own_keys_is_kept_or_named(old, machine, is_kept):
+    if not (variables := Path("/usr/share/OVMF/OVMF_VARS_4M.snakeoil.fd")).exists():
+        pytest.skip("OVMF is not installed")
+    old.add_volume("local-lvm:vm-100-disk-2", variables.read_bytes())
+    efi_disk = "local-lvm:vm-100-disk-2,efitype=4m,pre-enrolled-keys=0"
+    vmid = old.add({"bios": "ovmf", "machine": machine, "efidisk0": efi_disk})
+    said = " ".join(old.do(vmid, "--finish").stderr.split())
+    assert (old.instance(vmid)["secure_boot"], "have Secure Boot keys" in said) == (is_kept, not is_kept)
+
+
+@long
+def test_a_vm_with_two_boot_disks_arrives_with_both_in_its_boot_order(old):
+    old.add_volume("zfs:vm-100-disk-1", b"the rest of /boot")
+    vmid = old.add({"scsi1": "zfs:vm-100-disk-1", "boot": "order=scsi0;scsi1"})
+    old.do(vmid)
+    config = old.vm(vmid)["config"]
+    old.change(vmid, config=config | {"boot": "order=scsi0"})
+    assert "in its devices" in " ".join(old.refusal(vmid).split())
+    old.change(vmid, config=config)
+    old.do(vmid, "--finish")
+    old.check_switched(vmid)
 
 
 @long

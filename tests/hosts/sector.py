@@ -109,3 +109,14 @@ TYPIST = _sector(_CODE[: _CODE.index("    ba fd 03")] + _KEYBOARD + _CODE[_CODE.
 """The same guest, which writes the keys of its keyboard to its serial line."""
 DEAF = SECTOR.replace(bytes.fromhex("f6 c4 01"), bytes.fromhex("f6 c4 00"))
 """The same guest, which ignores the power button."""
+
+_READ_SECOND_DISK = """
+    b8 01 02 b9 01 00   # mov ax, 0x0201; mov cx, 1: read one sector, the first
+    ba 81 00 bb 00 80   # mov dx, 0x81; mov bx, 0x8000
+    cd 13               # int 0x13
+    b0 59 73 say b0 4e  # mov al, 'Y'; jnc say; mov al, 'N'
+say:
+    ba f8 03 ee         # mov dx, 0x3F8; out dx, al
+"""
+SECOND_DISK_READER = _sector(_CODE.replace("    ba 02 06", _READ_SECOND_DISK + "    ba 02 06"))
+"""The same guest. Before `boot N` it writes `Y` if the BIOS can read a second disk, and `N` if not."""

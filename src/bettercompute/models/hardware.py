@@ -70,6 +70,8 @@ class DriveRequest(Body):
     """Its name below /dev/disk/by-id. Empty: QEMU's default."""
     wwn: Text = ""
     """Its World Wide Name, as 16 lower-case hexadecimal digits. Empty: none."""
+    boot_order: _Number = 0
+    """Of a further disk that the boot loader reads: its place in the boot order, from 2. 0: none."""
 
 
 class DevicesRequest(Body):

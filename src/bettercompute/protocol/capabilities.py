@@ -61,6 +61,7 @@ INSTANCE_SEED_OPTIONS = "instance.seed-options"
 INSTANCE_VENDOR_DATA = "instance.vendor-data"
 INSTANCE_KEPT_DEVICES = "instance.kept-devices"
 INSTANCE_KEPT_MACHINES = "instance.kept-machines"
+INSTANCE_BOOT_ORDER = "instance.boot-order"
 INSTANCE_IMAGE_COPIES = "instance.image-copies"
 INSTANCE_CD_DRIVES = "instance.cd-drives"
 INSTANCE_SECURE_BOOT = "instance.secure-boot"
@@ -158,6 +159,7 @@ CAPABILITIES: Mapping[str, Capability] = MappingProxyType(
             Capability(INSTANCE_VENDOR_DATA, _INSTANCE_HOST, "`bookings create-cluster`"),
             Capability(INSTANCE_KEPT_DEVICES, "a host with libvirt that streams backups", "an imported instance"),
             Capability(INSTANCE_KEPT_MACHINES, _INSTANCE_HOST, "an import with further NICs, old q35 or megasas LUNs"),
+            Capability(INSTANCE_BOOT_ORDER, _INSTANCE_HOST, "an import with several disks in its boot order"),
             Capability(INSTANCE_ROOT_BACKUPS, _INSTANCE_HOST, "`instances backup --root-only`"),
             Capability(INSTANCE_IMAGE_COPIES, _INSTANCE_HOST, "an instance whose image is a copy in backup storage"),
             Capability(INSTANCE_CD_DRIVES, "a host with libvirt", "an instance with `--iso`"),

@@ -396,6 +396,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
             {
                 capabilities.INSTANCE_KEPT_DEVICES: spec.HasField("kept_devices"),
                 capabilities.INSTANCE_KEPT_MACHINES: kept_devices.need_kept_machines_capability(spec.kept_devices),
+                capabilities.INSTANCE_BOOT_ORDER: kept_devices.has_boot_volumes(spec.kept_devices),
             },
             parts=dict.fromkeys(emulators.list_required_devices(spec.kept_devices), True),
         ),

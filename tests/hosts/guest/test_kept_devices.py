@@ -96,6 +96,16 @@ async def test_a_guest_boots_from_its_disk_and_further_devices_come_last(host, m
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("drives", [("scsi0", "scsi1"), ("virtio0", "virtio1")], ids="-".join)
+@pytest.mark.parametrize(("boot_order", "answer"), [(0, b"N"), (2, b"Y")])
+async def test_the_bios_reads_a_second_disk_only_if_it_is_in_the_boot_order(host, machine, drives, boot_order, answer):
+    devices = proxmox("pc", "virtio-scsi-single", drives)
+    devices.disks[1].boot_order = boot_order
+    guest = await host.boot(await plan_for(host, machine, devices, image=host.images.add(sector.SECOND_DISK_READER)))
+    assert answer + b"boot 1" in await host.runtime.read_log(guest, last_bytes=1000)
+
+
+@pytest.mark.long
 async def test_limits_statistics_and_backups_reach_scsi_and_sata_disks(host, machine, monkeypatch):
     monkeypatch.setattr("bettercompute.daemon.instances.libvirt.runtime._COUNT_DISKS_S", 0)
     host = Host(host.images)

@@ -55,6 +55,7 @@ CAPABILITIES: Final = (
     capabilities.INSTANCE_IMAGE_COPIES,
     capabilities.INSTANCE_KEPT_DEVICES,
     capabilities.INSTANCE_KEPT_MACHINES,
+    capabilities.INSTANCE_BOOT_ORDER,
     capabilities.INSTANCE_IMPORT,
     capabilities.INSTANCE_POOL_IMPORT,
     capabilities.INSTANCE_BACKUP_CHAINS,

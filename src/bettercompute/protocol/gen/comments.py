@@ -819,6 +819,7 @@ COMMENTS = {
     'bettercompute.agent.v1.KeptDisk.unit': 'Its LUN, or 1 for the second disk of an IDE channel.',
     'bettercompute.agent.v1.KeptDisk.serial': "Empty: QEMU's default.",
     'bettercompute.agent.v1.KeptDisk.wwn': 'Its World Wide Name in 16 hexadecimal digits; empty: none.',
+    'bettercompute.agent.v1.KeptDisk.boot_order': 'Of a volume: its place in the boot order, from 2, because the root disk is first; 0: none. Needs `instance.boot-order`.',
     'bettercompute.agent.v1.InstanceOverrides': "The provider's part of an instance's settings. An absent field follows the plan. The numbers are those of InstanceLimits.",
     'bettercompute.agent.v1.InstanceOverrides.disk_iops': 'Reads and writes a second, of each disk.',
     'bettercompute.agent.v1.InstanceOverrides.disk_bytes_per_second': 'Bytes a second, of each disk.',

@@ -40,6 +40,7 @@ CAPABILITIES: Final[Mapping[str, str]] = {
     capabilities.INSTANCE_NESTED: "cannot turn nested virtualization on or off for one instance",
     capabilities.INSTANCE_KEPT_DEVICES: "has only virtio devices",
     capabilities.INSTANCE_KEPT_MACHINES: "cannot build all devices of this imported guest",
+    capabilities.INSTANCE_BOOT_ORDER: "cannot boot a guest from several disks",
 }
 """Maps each capability to the wording of the refusal for a host that lacks it."""
 

@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.vms.guest.kept_devices import need_kept_machines_capability
+from bettercompute.vms.guest.kept_devices import has_boot_volumes, need_kept_machines_capability
 
 __all__ = ["BYTES_MAX", "Stored", "read", "write"]
 
@@ -30,6 +30,8 @@ _KEPT_VERSION: Final = 4
 _PLATFORM_VERSION: Final = 5
 # For a guest with a fixed QEMU machine version, further NICs or LUNs on megasas, which release 0.4.0 cannot create.
 _MACHINE_VERSION: Final = 6
+# For a guest with several disks in its boot order. Release 0.5.0 would restore it with only the first.
+_BOOT_ORDER_VERSION: Final = 7
 _TEXT_FIELDS: Final = ("node_id", "command_id", "sealed_key")
 _BINARY_FIELDS: Final = ("result", "signature")
 
@@ -66,7 +68,13 @@ def read(content: bytes) -> Stored:
     """Return what a file holds, whose signature is not verified yet. Raises `Refused`."""
     try:
         document = json.loads(content)
-        if document["version"] not in (_VERSION, _KEPT_VERSION, _PLATFORM_VERSION, _MACHINE_VERSION):
+        if document["version"] not in (
+            _VERSION,
+            _KEPT_VERSION,
+            _PLATFORM_VERSION,
+            _MACHINE_VERSION,
+            _BOOT_ORDER_VERSION,
+        ):
             raise refuse(Reason.BAD_REQUEST, "its manifest is of another release: upgrade the control plane")
         texts = {name: document[name] for name in _TEXT_FIELDS}
         if not all(text.isascii() and text.replace("\n", "").isprintable() for text in texts.values()):
@@ -86,6 +94,8 @@ def _version_of(order: messages.BackupOrder) -> int:
 
     `order` is the request from which the host made the backup.
     """
+    if has_boot_volumes(order.kept_guest.devices):
+        return _BOOT_ORDER_VERSION
     if order.kept_guest.devices.machine_version or need_kept_machines_capability(order.kept_guest.devices):
         return _MACHINE_VERSION
     if order.kept_guest.HasField("platform"):

@@ -126,6 +126,11 @@ def need_kept_machines_capability(devices: messages.KeptDevices) -> bool:
     return bool(devices.further_nics) or has_luns or has_shpc_names(devices)
 
 
+def has_boot_volumes(devices: messages.KeptDevices) -> bool:
+    """Return whether the boot order has other disks than the root disk."""
+    return any(disk.boot_order for disk in devices.disks)
+
+
 def nics_of(devices: messages.KeptDevices) -> list[messages.KeptNic]:
     """Return the public NIC, and then the further ones."""
     return [devices.nic, *devices.further_nics]
@@ -203,6 +208,7 @@ def check(devices: messages.KeptDevices) -> None:
     drives = {(disk.bus, disk.address, disk.target, disk.unit) for disk in devices.disks}
     if len(drives) < len(devices.disks):
         raise _refuse("two disks have the same address")
+    _check_boot_order(devices)
     _check_addresses(devices)
     plan_added_device_addresses(devices)  # only for its refusal
 
@@ -248,6 +254,12 @@ def _check_disk(disk: messages.KeptDisk, chipset: str) -> None:
         raise _refuse(f"the serial {shown(disk.serial)} is not up to 36 letters, digits, spaces and any of _ . + -")
     if not _WWN.fullmatch(disk.wwn) or (disk.wwn and disk.bus == "virtio"):
         raise _refuse(f"the WWN {shown(disk.wwn)} is not 16 lower-case hexadecimal digits, or its disk is virtio")
+
+
+def _check_boot_order(devices: messages.KeptDevices) -> None:
+    places = sorted(disk.boot_order for disk in devices.disks if disk.boot_order)
+    if devices.disks[0].boot_order or places != list(range(2, 2 + len(places))):
+        raise _refuse("the first disk boots first: give it no boot_order, and number the others 2, 3 and so on")
 
 
 def _check_addresses(devices: messages.KeptDevices) -> None:

@@ -324,7 +324,8 @@ def test_the_variables_of_old_firmware_are_converted(node):
     node.add_volume("local:vm-101-disk-1", with_keys.read_bytes())
     found = on_node(node, {"bios": "ovmf", "efidisk0": "local:vm-101-disk-1"})
     variables, _ = found.uefi_variables()
-    assert (found.warnings, len(variables)) == ([], uefi_stores.STORE_BYTES)
+    [warning] = found.warnings
+    assert ("have Secure Boot keys" in warning, len(variables)) == (True, uefi_stores.STORE_BYTES)
     assert uefi_entries._records(variables) == uefi_entries._records(with_keys.read_bytes()) != {}
 
 

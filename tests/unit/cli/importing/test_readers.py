@@ -2,6 +2,7 @@
 
 import os
 import random
+import re
 
 import pytest
 
@@ -142,7 +143,7 @@ def test_a_domain_is_read_with_its_addresses_and_storage():
     assert (devices.nic.address, [bridge.address for bridge in devices.bridges]) == ("02.0/00.0", ["02.0", "02.1"])
     assert kept_devices.as_request(devices)["disks"] == [
         {"bus": "scsi", "controller": "virtio-scsi", "address": "05.0", "unit": 2, "serial": "drive-scsi0-0-0-2"},
-        {"bus": "virtio", "address": "02.1/00.0"},
+        {"bus": "virtio", "address": "02.1/00.0", "boot_order": 2},
         {"bus": "sata", "target": 1},
     ]
 
@@ -322,3 +323,37 @@ def test_a_seed_may_be_a_folder_without_links(tmp_path):
     (tmp_path / "vendor-data").symlink_to(tmp_path / "meta-data")
     with pytest.raises(Refused, match="link"):
         seeds.from_path(tmp_path)
+
+
+def test_firmware_for_secure_boot_is_recognized_without_enrolled_keys():
+    no_keys = "<firmware><feature enabled='no' name='enrolled-keys'/></firmware><loader secure='yes'"
+    vm = libvirt("<loader", no_keys)
+    assert (vm.secure_boot, vm.supports_secure_boot, libvirt().supports_secure_boot) == (False, True, False)
+    assert (proxmox().supports_secure_boot, proxmox(efidisk0="zfs:vm-101-disk-2").supports_secure_boot) == (True, False)
+
+
+def boot_order(vm):
+    return dict(zip(keys(vm.hardware.disks), (disk.boot_order for disk in vm.hardware.devices.disks), strict=True))
+
+
+@pytest.mark.parametrize(
+    ("choice", "boot", "expected"),
+    [
+        (ALL, "order=scsi0;ide0;virtio0;net0;scsi1;virtio0", {"scsi0": 0, "virtio0": 2, "scsi1": 3}),
+        (ALL, "order=ide0;scsi1", {"scsi1": 0, "scsi0": 0, "virtio0": 0}),
+        (ALL, "cdn", {"scsi1": 0, "scsi0": 0, "virtio0": 0}),
+        (DiskChoice(boot="scsi1"), "order=scsi0;scsi1", {"scsi1": 0, "scsi0": 2, "virtio0": 0}),
+        (DiskChoice(skipped=["scsi1"]), "order=scsi0;scsi1;virtio0", {"scsi0": 0, "virtio0": 2}),
+    ],
+)
+def test_the_boot_order_of_proxmox_is_kept(choice, boot, expected):
+    vm = proxmox(choice, boot=boot, bootdisk="scsi1", virtio0="zfs:vm-101-disk-5")
+    assert boot_order(vm) == expected
+    assert ("scsi1 is skipped, but is in its boot order" in vm.warnings[0]) == bool(choice.skipped)
+    kept_devices.check(vm.hardware.devices)
+
+
+def test_the_boot_order_of_libvirt_is_kept():
+    assert boot_order(libvirt()) == {"sda": 0, "vda": 2, "sdb": 0}
+    by_kind = re.sub("<boot order='.'/>", "", DOMAIN).replace("</os>", "<boot dev='hd'/></os>")
+    assert boot_order(libvirt(DOMAIN, by_kind)) == {"vda": 0, "sda": 0, "sdb": 0}

@@ -23,6 +23,7 @@ from bettercompute.cli.instances.importing.source import (
     Hardware,
     SourceVm,
     refuse_source,
+    set_boot_order,
 )
 from bettercompute.text.quantities import format_size
 from bettercompute.text.quoting import shown
@@ -58,12 +59,13 @@ def describe(domain: Element, choice: DiskChoice) -> SourceVm:
     ]
     drives = {attribute(disk, "target", "dev"): disk for disk in domain.findall("devices/disk")}
     cds = [key for key, disk in drives.items() if disk.get("device") in ("cdrom", "floppy")]
-    boot_order = _boot_order(drives)
-    disks = choice.ordered([key for key in drives if key not in cds], boot_order=boot_order)
+    all_disks, boot_order = [key for key in drives if key not in cds], _boot_order(drives)
+    disks = choice.ordered(all_disks, boot_order=boot_order)
     is_uefi = _is_uefi(domain)
     devices = libvirt_devices.read_kept_devices(
         domain, nic=public_nic, disks=[drives[key] for key in disks], further_nics=private_nics
     )
+    set_boot_order(devices, disks, boot_order=boot_order)
     return SourceVm(
         name=domain.findtext("name", ""),
         hardware=Hardware(
@@ -86,13 +88,17 @@ def describe(domain: Element, choice: DiskChoice) -> SourceVm:
         cpu_model=domain.findtext("cpu/model") or attribute(domain, "cpu", "mode", "qemu64"),
         uses_dhcp=public_nic.get("type") in ("user", "network"),
         secure_boot=_has_secure_boot(domain) and devices.chipset == "q35",
+        supports_secure_boot=attribute(domain, "os/loader", "secure") == "yes" and devices.chipset == "q35",
         is_windows=_is_windows(domain),
         generation_id=domain.findtext("genid", ""),
         is_nested=_is_nested(domain),
         timezone=_timezone(domain),
         sector_size_settings=_sector_size_settings(domain, {key: drives[key] for key in disks}),
         losses=_losses(domain, kept_nics, chipset=devices.chipset, lost_nics=roles.loss),
-        warnings=list(_warnings(domain, skipped=[drives[key] for key in drives if key in choice.skipped])),
+        warnings=[
+            *choice.skipped_boot_disk_warnings(all_disks, boot_order=boot_order),
+            *_warnings(domain, skipped=[drives[key] for key in drives if key in choice.skipped]),
+        ],
     )
 
 

@@ -27,6 +27,7 @@ from bettercompute.cli.instances.importing.source import (
     Hardware,
     SourceVm,
     refuse_source,
+    set_boot_order,
 )
 from bettercompute.protocol import messages
 from bettercompute.text.quoting import shown
@@ -91,13 +92,15 @@ def describe(config: Config, choice: DiskChoice, *, firewall: Firewall | None = 
     model, mac_address = _model_and_mac(public_nic_key, properties(config[public_nic_key], default_key="model"))
     drives = {key: properties(config[key], default_key="file") for key in _device_keys(config, *_BUSES)}
     cds = [key for key, parts in drives.items() if parts.get("media") == "cdrom" or _drive(key, parts).is_cloud_init]
-    disks = choice.ordered([key for key in drives if key not in cds], boot_order=_boot_order(config))
+    all_disks, boot_order = [key for key in drives if key not in cds], _boot_order(config)
+    disks = choice.ordered(all_disks, boot_order=boot_order)
     is_uefi = config.get("bios") == "ovmf"
     efi_disk = properties(config.get("efidisk0", ""), default_key="file") if is_uefi else {}
     # Ignore the EFI disk's `size`. vzdump backs up only the part that the firmware uses, which would look truncated.
     uefi_variables = _drive("efidisk0", efi_disk | {"size": ""})
     ip_config = _ip_config(config, public_nic_key)
     devices = _devices(config, roles, nic_model=model, disks={key: drives[key] for key in disks})
+    set_boot_order(devices, disks, boot_order=boot_order)
     has_secure_boot = is_on(efi_disk.get("pre-enrolled-keys"))
     losses = _losses(config, roles, firewall=firewall, loses_secure_boot=has_secure_boot and devices.chipset != "q35")
     cores = _number("sockets", config.get("sockets", "1")) * _number("cores", config.get("cores", "1"))
@@ -133,13 +136,17 @@ def describe(config: Config, choice: DiskChoice, *, firewall: Firewall | None = 
         cpu_model=properties(config.get("cpu", ""), default_key="cputype").get("cputype", "kvm64"),
         ipv6_gateway="".join(_static_addresses(ip_config, "gw6")),
         secure_boot=has_secure_boot and devices.chipset == "q35",
+        supports_secure_boot=_supports_secure_boot(efi_disk, chipset=devices.chipset),
         is_windows=_is_windows(config),
         generation_id=_generation_id(config),
         is_nested=_is_nested(config),
         timezone=_timezone(config),
         sector_size_settings=_sector_size_settings(config, choice),
         losses=losses,
-        warnings=proxmox_settings.lost_setting_warnings(config, left_out=[*choice.skipped, *_passed_through(config)]),
+        warnings=[
+            *choice.skipped_boot_disk_warnings(all_disks, boot_order=boot_order),
+            *proxmox_settings.lost_setting_warnings(config, left_out=[*choice.skipped, *_passed_through(config)]),
+        ],
     )
 
 
@@ -217,6 +224,11 @@ def _dynamic_versions(ip_config: Mapping[str, str]) -> list[int]:
 
 def _allows_freeze(agent: Mapping[str, str]) -> bool:
     return all(is_on(agent.get(key, "1")) for key in ("freeze-fs", "freeze-fs-on-backup"))
+
+
+def _supports_secure_boot(efi_disk: Mapping[str, str], *, chipset: str) -> bool:
+    """Return whether Proxmox runs the build of OVMF that protects Secure Boot's keys, whoever has enrolled them."""
+    return efi_disk.get("efitype") == "4m" and chipset == "q35"
 
 
 def _generation_id(config: Config) -> str:

@@ -87,8 +87,7 @@ class Review:
         self.has_seed = seed is not None
         self._choose_addresses(seed or {})
         uefi_variables, timezone = self._checked_uefi_variables(), self._timezone()
-        # Secure Boot is in effect only if the UEFI variables contain keys. If none are copied, trust the configuration.
-        secure_boot = vm.secure_boot and (not uefi_variables or uefi_entries.has_keys(uefi_variables))
+        secure_boot = self._keeps_secure_boot(uefi_variables)
         is_boot_disk_readable = sizes[0] > 0
         if not is_boot_disk_readable:
             return None
@@ -323,6 +322,22 @@ class Review:
         else:
             self.refusals.append("its clock runs in local time, and this host's time zone has no name: give --timezone")
         return zone
+
+    def _keeps_secure_boot(self, uefi_variables: bytes) -> bool:
+        """Return whether Secure Boot is in effect, which needs keys. Warn of keys that do not turn it on."""
+        vm = self.vm
+        if not uefi_variables:
+            return vm.secure_boot  # only the configuration can tell
+        if not uefi_entries.has_keys(uefi_variables):
+            return False
+        if vm.secure_boot or vm.supports_secure_boot:
+            return True
+        if Feature.SECURE_BOOT not in (*vm.losses, *self.choices.drop):
+            self.warnings.append(
+                "its UEFI variables have Secure Boot keys, but its firmware cannot protect them: "
+                "the instance keeps the keys, and its Secure Boot setting is off"
+            )
+        return False
 
     def _checked_uefi_variables(self) -> bytes:
         variables = b""

@@ -121,6 +121,8 @@ class SourceVm:
     """Its autostart was expressly turned off, as a billing system does when it suspends a VM."""
     secure_boot: bool = False
     """Secure Boot is configured, and the chipset is q35. On other chipsets it cannot be kept, and is in `losses`."""
+    supports_secure_boot: bool = False
+    """Its firmware, on q35, enforces Secure Boot with any keys that the guest has enrolled itself."""
     is_windows: bool = False
     generation_id: str = ""
     is_nested: bool = True
@@ -163,6 +165,20 @@ class DiskChoice:
         if boot in self.skipped:
             raise refuse_source(f"its boot disk {boot} cannot be skipped", "name another with --boot-disk")
         return [boot, *(key for key in keys if key != boot and key not in self.skipped)]
+
+    def skipped_boot_disk_warnings(self, keys: Sequence[str], *, boot_order: Sequence[str]) -> list[str]:
+        """Warn of each of these disks that is skipped although it is in the boot order."""
+        skipped = [key for key in keys if key in boot_order and key in self.skipped]
+        return [
+            f"{key} is skipped, but is in its boot order: it will not boot if it needs that disk" for key in skipped
+        ]
+
+
+def set_boot_order(devices: messages.KeptDevices, keys: Sequence[str], *, boot_order: Sequence[str]) -> None:
+    """Put the further disks behind the boot disk in the source's boot order. `keys` are those of `devices.disks`."""
+    further_keys = dict.fromkeys(key for key in boot_order if key in keys[1:])
+    for place, key in enumerate(further_keys, 2):
+        devices.disks[keys.index(key)].boot_order = place
 
 
 class Source(Protocol):

@@ -52,7 +52,7 @@ def add_drives(devices: Element, plan: Plan) -> None:
         add_disk_limits(element, spec.limits)
         return element
 
-    boot_elements = devices.findall("disk/boot")
+    boot_elements = sorted(devices.findall("disk/boot"), key=lambda boot: int(boot.attrib["order"]))
     for unit, (target, drive) in enumerate(zip(TARGETS, spec.cd_drives, strict=False)):
         element = add_drive(target, unit)
         set_medium(element, iso_file(plan.disks[0].path.parent, drive.iso) if drive.HasField("iso") else None)

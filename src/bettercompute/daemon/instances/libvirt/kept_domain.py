@@ -165,6 +165,9 @@ def _place_kept_disks(devices: Element, spec: messages.InstanceSpec, buses: _Bus
         for tag, text in (("serial", disk.serial), ("wwn", disk.wwn)):
             if text:
                 add(element, tag, text)
+        if disk.boot_order:
+            # SeaBIOS and OVMF may skip a disk that is not in the boot order, and then the boot loader cannot read it.
+            add(element, "boot", order=disk.boot_order)
         if disk.bus == "virtio":
             buses.place(element, disk.address)
             continue

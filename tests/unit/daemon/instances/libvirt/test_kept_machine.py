@@ -196,3 +196,36 @@ def test_a_further_nic_is_in_its_slot_and_only_old_q35_changes_the_further_bridg
         [mac, "e1000", "6", "18"],
     ]
     assert (domain.find(".//{*}property[@name='shpc']") is not None) == has_shpc_off
+
+
+@pytest.mark.parametrize(
+    ("places", "change", "expected"),
+    [
+        ((0, 0), {}, ["root"]),
+        ((3, 2), {}, ["root", "vol-2", "vol-1"]),
+        ((3, 2), {"removed": 1}, ["root", "vol-1"]),
+        ((3, 2), {"cd_drives": [messages.CdDrive()]}, ["root", "vol-2", "vol-1", "cdrom"]),
+        ((3, 2), {"cd_drives": [messages.CdDrive()], "boots_iso": True}, ["cdrom", "root", "vol-2", "vol-1"]),
+        ((3, 2), {"rescue_image": messages.InstanceImage(url="u")}, ["root"]),
+    ],
+)
+def test_volumes_keep_their_places_in_the_boot_order(places, change, expected):
+    devices = proxmox("pc", drives=("scsi0", "virtio0", "scsi3"))
+    devices.disks[1].boot_order, devices.disks[2].boot_order = places
+    fields = kept_samples.fields(devices) | change
+    if removed := fields.pop("removed", None):
+        fields["volumes"][removed].deleted = True
+    found = {
+        int(disk.find("boot").get("order")): next((Path(one.get("file")).name for one in disk.iter("source")), "cdrom")
+        for disk in fromstring(xml_of(**fields)).iterfind("devices/disk[boot]")
+    }
+    assert found == dict(enumerate(expected, 1))
+
+
+@pytest.mark.parametrize("places", [(1, 0, 0), (2, 0, 0), (0, 1, 0), (0, 2, 2), (0, 0, 3)])
+def test_a_boot_order_with_a_gap_or_a_tie_is_refused(places):
+    devices = proxmox("pc", drives=("scsi0", "scsi1", "scsi2"))
+    for disk, place in zip(devices.disks, places, strict=True):
+        disk.boot_order = place
+    with pytest.raises(Refused, match="the first disk boots first"):
+        kept_devices.check(devices)

@@ -3409,6 +3409,7 @@ class KeptDisk(_message.Message):
     UNIT_FIELD_NUMBER: _builtins.int
     SERIAL_FIELD_NUMBER: _builtins.int
     WWN_FIELD_NUMBER: _builtins.int
+    BOOT_ORDER_FIELD_NUMBER: _builtins.int
     volume_id: _builtins.str
     """The volume, which may have been removed since; empty: the root disk."""
     bus: _builtins.str
@@ -3425,6 +3426,10 @@ class KeptDisk(_message.Message):
     """Empty: QEMU's default."""
     wwn: _builtins.str
     """Its World Wide Name in 16 hexadecimal digits; empty: none."""
+    boot_order: _builtins.int
+    """Of a volume: its place in the boot order, from 2, because the root disk is first; 0: none. Needs
+    `instance.boot-order`.
+    """
     def __init__(
         self,
         *,
@@ -3436,10 +3441,11 @@ class KeptDisk(_message.Message):
         unit: _builtins.int = ...,
         serial: _builtins.str = ...,
         wwn: _builtins.str = ...,
+        boot_order: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "bus", b"bus", "controller", b"controller", "serial", b"serial", "target", b"target", "unit", b"unit", "volume_id", b"volume_id", "wwn", b"wwn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "boot_order", b"boot_order", "bus", b"bus", "controller", b"controller", "serial", b"serial", "target", b"target", "unit", b"unit", "volume_id", b"volume_id", "wwn", b"wwn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
