@@ -55,6 +55,7 @@ LIST_ORDER: Mapping[str, tuple[str, ...] | None] = MappingProxyType(
         "NetworkInventory.interfaces": ("name",),
         "NetworkInventory.default_routes": ("metric", "family", "interface", "gateway"),
         "NetworkInventory.name_servers": AS_GIVEN,
+        "NetworkInventory.loopback_addresses": SELF,
         "NetworkInterface.addresses": SELF,
         "PciInventory.functions": ("address",),
         "GpusInventory.gpus": ("pci_address", "index"),

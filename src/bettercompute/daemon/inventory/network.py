@@ -36,7 +36,7 @@ _GUEST_KINDS = ("veth", "tap")
 
 
 def collect(root: HostRoot) -> messages.NetworkInventory:
-    """Return the interfaces, default routes and name servers."""
+    """Return the interfaces, the addresses added to the loopback interface, default routes and name servers."""
     findings = Findings(root)
     addresses = _addresses(findings)
     section = messages.NetworkInventory()
@@ -50,6 +50,10 @@ def collect(root: HostRoot) -> messages.NetworkInventory:
         interface.addresses.extend(addresses.get(name, set()))
         if interface.addresses or interface.kind not in _GUEST_KINDS:
             section.interfaces.append(interface)
+    # In a routed network, a host's own address is on the loopback interface.
+    section.loopback_addresses.extend(
+        address for address in addresses.get(LOOPBACK, ()) if not ipaddress.ip_interface(address).ip.is_loopback
+    )
     section.default_routes.extend(_default_routes(findings))
     for line in findings.lines("etc/resolv.conf"):
         words = fields(line)

@@ -138,6 +138,7 @@ COMMENTS = {
     'bettercompute.agent.v1.NetworkInventory.interfaces': 'Interfaces but the loopback and what is made for guests (veth and tap without an address), by name.',
     'bettercompute.agent.v1.NetworkInventory.default_routes': 'Routes for everything else, by metric.',
     'bettercompute.agent.v1.NetworkInventory.name_servers': "Name servers, in the order of the resolver's configuration.",
+    'bettercompute.agent.v1.NetworkInventory.loopback_addresses': 'Addresses of the loopback interface with prefix length, sorted, without 127.0.0.0/8 and ::1.',
     'bettercompute.agent.v1.NetworkInventory.unreadable': 'What could not be read, and why.',
     'bettercompute.agent.v1.NetworkInterface': 'One network interface.',
     'bettercompute.agent.v1.NetworkInterface.name': "The kernel's name.",

@@ -48,4 +48,5 @@ def _addresses_in(body: bytes) -> list[str]:
         section = messages.NetworkInventory.FromString(body)
     except DecodeError:
         return []
-    return [address.partition("/")[0] for interface in section.interfaces for address in interface.addresses]
+    addresses = [address for interface in section.interfaces for address in interface.addresses]
+    return [address.partition("/")[0] for address in (*addresses, *section.loopback_addresses)]

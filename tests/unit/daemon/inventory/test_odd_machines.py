@@ -246,6 +246,15 @@ def test_one_interface_whose_name_is_not_utf_8_is_a_gap(tmp_path: Path) -> None:
     assert gaps(section) == {"/sys/class/net/v\N{REPLACEMENT CHARACTER}": "malformed: its name is not UTF-8"}
 
 
+def test_addresses_on_the_loopback_interface_are_reported_without_the_interface(tmp_path: Path) -> None:
+    ipv6 = "".join(f"{digits} 01 80 00 80 lo\n" for digits in (f"{1:032x}", f"20010db8{7:024x}"))
+    written(tmp_path, {"sys/class/net/lo/ifindex": "1", "proc/net/if_inet6": ipv6})
+    ipv4 = [InterfaceAddress("lo", text) for text in ("127.0.0.1/8", "127.0.1.1/32", "203.0.113.1/32")]
+    section = network.collect(host_at(tmp_path, addresses=ipv4))
+    assert sorted(section.loopback_addresses) == ["2001:db8::7/128", "203.0.113.1/32"]
+    assert not section.interfaces
+
+
 def test_the_default_route_among_ten_thousand(tmp_path: Path) -> None:
     heading = "Iface\tDestination\tGateway\tFlags\tRefCnt\tUse\tMetric\tMask\tMTU\tWindow\tIRTT"
     other = "eth0\t{:08X}\t00000000\t0001\t0\t0\t100\tFFFFFFFF\t0\t0\t0".ljust(140)

@@ -830,6 +830,7 @@ class NetworkInventory(_message.Message):
     INTERFACES_FIELD_NUMBER: _builtins.int
     DEFAULT_ROUTES_FIELD_NUMBER: _builtins.int
     NAME_SERVERS_FIELD_NUMBER: _builtins.int
+    LOOPBACK_ADDRESSES_FIELD_NUMBER: _builtins.int
     UNREADABLE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def interfaces(self) -> _containers.RepeatedCompositeFieldContainer[Global___NetworkInterface]:
@@ -844,6 +845,10 @@ class NetworkInventory(_message.Message):
         """Name servers, in the order of the resolver's configuration."""
 
     @_builtins.property
+    def loopback_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Addresses of the loopback interface with prefix length, sorted, without 127.0.0.0/8 and ::1."""
+
+    @_builtins.property
     def unreadable(self) -> _containers.RepeatedCompositeFieldContainer[Global___Unreadable]:
         """What could not be read, and why."""
 
@@ -853,11 +858,12 @@ class NetworkInventory(_message.Message):
         interfaces: _abc.Iterable[Global___NetworkInterface] | None = ...,
         default_routes: _abc.Iterable[Global___DefaultRoute] | None = ...,
         name_servers: _abc.Iterable[_builtins.str] | None = ...,
+        loopback_addresses: _abc.Iterable[_builtins.str] | None = ...,
         unreadable: _abc.Iterable[Global___Unreadable] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["default_routes", b"default_routes", "interfaces", b"interfaces", "name_servers", b"name_servers", "unreadable", b"unreadable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["default_routes", b"default_routes", "interfaces", b"interfaces", "loopback_addresses", b"loopback_addresses", "name_servers", b"name_servers", "unreadable", b"unreadable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
