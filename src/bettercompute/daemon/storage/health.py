@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final
 
 from bettercompute.daemon.storage import answers
@@ -19,8 +19,7 @@ _DAEMON_KINDS: Final = frozenset({"mds", "mgr", "mon", "osd"})
 
 def server_addresses(reply: Mapping[str, Any]) -> frozenset[str]:
     """Return the IP addresses of the monitors and OSDs. One that is down keeps its last address."""
-    daemons = (*reply["mon dump"]["mons"], *reply["osd dump"]["osds"])
-    return answers.parse_addresses(json.dumps([daemon["public_addrs"] for daemon in daemons]))
+    return _addresses_of((*reply["mon dump"]["mons"], *reply["osd dump"]["osds"]))
 
 
 def describe_degradation(reply: Mapping[str, Any], pools: Collection[Mapping[str, Any]]) -> str:
@@ -33,6 +32,7 @@ def describe_degradation(reply: Mapping[str, Any], pools: Collection[Mapping[str
     # The data of an OSD that is `out` belongs elsewhere, and the placement groups show whether it has arrived.
     down += [f"osd.{osd['osd']}" for osd in reply["osd dump"]["osds"] if osd["in"] and not osd["up"]][:_OSDS_NAMED_MAX]
     problems = [f"{name} is down" for name in down]
+    problems += (f"all OSDs at {address} are down" for address in _lost_servers(reply["osd dump"]["osds"]))
     # Without a manager, the monitors go on printing the last states that they have heard of.
     if not status["mgrmap"]["available"] or not status["pgmap"]["num_pgs"]:
         problems.append("no Ceph manager reports the placement groups")
@@ -67,6 +67,20 @@ def find_services(reply: Mapping[str, Any], address: str) -> list[str]:
             if name != "summary"
         )
     return sorted(name for name, printed in found if address in answers.parse_addresses(printed))
+
+
+def _lost_servers(osds: Collection[Mapping[str, Any]]) -> list[str]:
+    """Return the addresses at which no OSD is up, and Ceph has marked one `out` by itself.
+
+    The data may have been recovered elsewhere, but a reboot that has killed these OSDs may kill the next server's.
+    One dead disk among others does not count, nor does a server that an operator has taken out.
+    """
+    lost = [osd for osd in osds if "autoout" in osd["state"] and "destroyed" not in osd["state"]]
+    return sorted(_addresses_of(lost) - _addresses_of(osd for osd in osds if osd["up"]))[:_OSDS_NAMED_MAX]
+
+
+def _addresses_of(daemons: Iterable[Mapping[str, Any]]) -> frozenset[str]:
+    return answers.parse_addresses(json.dumps([daemon["public_addrs"] for daemon in daemons]))
 
 
 def _is_degraded(state_name: str) -> bool:
