@@ -1,12 +1,18 @@
 """Rollouts reboot hosts that are also Ceph servers. The test plays the hosts and the storage agent."""
 
+import hashlib
+
 import pytest
 
-from bettercompute.store import pool_health
+from bettercompute.daemon.inventory import network
+from bettercompute.daemon.inventory.host import InterfaceAddress
+from bettercompute.store import drains, pool_health
 from tests.instances import played_pool
+from tests.instances.made_up_hosts import add_node
 from tests.instances.migrating_hosts import hosts  # noqa: F401 - a fixture
 from tests.instances.patching import Patching
 from tests.instances.shop import api_context, context, folder, shop, store  # noqa: F401 - fixtures
+from tests.unit.daemon.inventory.recorded import host_at
 
 # ruff: noqa: F811 - fixtures
 
@@ -19,12 +25,12 @@ async def patching(shop, hosts):
     return Patching(shop, hosts)
 
 
-async def report(shop, degradation="", *, age_s=0):
+async def report(shop, degradation="", *, age_s=0, servers=("192.0.2.1", "192.0.2.2")):
     async with shop.database.transaction() as transaction:
         await pool_health.put(
             transaction,
             played_pool.POOL,
-            server_addresses=["192.0.2.1", "192.0.2.2"],
+            server_addresses=servers,
             degradation=degradation,
             asked_at_ms=shop.now_ms - 1000 * age_s,
         )
@@ -89,3 +95,87 @@ async def test_a_script_waits_only_if_its_rollout_awaits_a_reboot(shop, patching
     await report(shop, "osd.7 is down")
     await patching.begin(["h2"], kind="script.root", payload={"argv": ["true"]}, **fields)
     assert (await patching.node("h2")).startswith("waiting ceph") == waits
+
+
+async def add_routed_node(shop, root, node_id, address):
+    """Add a node with its own address and an anycast address on `lo`."""
+    await add_node(shop.database, node_id)
+    await shop.database.query("UPDATE node_sessions SET capabilities = capabilities || '{reboot}'")
+    addresses = [InterfaceAddress("lo", text) for text in ("127.0.0.1/8", f"{address}/32", "198.51.100.53/32")]
+    body = network.collect(host_at(root, addresses=addresses))
+    await shop.database.query(
+        "INSERT INTO inventory_sections (node_id, section, sha256, body) VALUES ($1, 'network', $2, $3)",
+        node_id,
+        hashlib.sha256(body.SerializeToString()).digest(),
+        body.SerializeToString(),
+    )
+
+
+async def test_a_server_is_recognized_by_an_address_on_its_loopback_interface(shop, patching, tmp_path):
+    for number in (1, 2, 3):
+        await add_routed_node(shop, tmp_path, f"routed{number}", f"203.0.113.{number}")
+    await report(shop, "osd.7 is down", servers=["203.0.113.1", "203.0.113.2"])
+    await patching.begin(["routed1", "routed2", "routed3"], drain=False, max_concurrency="3")
+    assert await patching.sent() == ["routed3"]
+
+
+@pytest.mark.parametrize(("canary", "sent"), [("", ["h2"]), ("1", []), ("2", ["h2"])])
+async def test_other_nodes_pass_a_held_server_but_not_a_held_canary(shop, patching, canary, sent):
+    await report(shop, "osd.7 is down", servers=["192.0.2.1"])
+    await patching.begin(drain=False, canary=canary)
+    assert await patching.sent() == sent
+    await patching.end_command()
+    assert await patching.node() == "waiting ceph: pool fast: osd.7 is down"
+
+
+async def test_a_server_without_a_free_slot_does_not_count_as_rebooting(shop, patching):
+    await report(shop, servers=["192.0.2.2"])
+    await patching.begin(drain=False)
+    assert await patching.sent() == ["h1"]
+    await patching.end_command()
+    assert await patching.sent() == ["h2"]
+
+
+async def test_an_excluded_host_that_has_waited_for_ceph_stays_empty_and_gets_no_command(shop, patching):
+    await patching.begin(["h1"])
+    await report(shop, "osd.7 is down")
+    await patching.finish_move("h1", "h2")
+    await shop.ask("POST", f"{patching.path}/exclude", {"node_id": "h1"})
+    await report(shop)
+    await patching.work()
+    assert "capacity enable h1" in await patching.node()
+    assert (await patching.state(), await patching.sent(), await patching.enabled()) == ("succeeded", [], ["h2"])
+    assert await drains.get(shop.database, "h1") is None
+
+
+async def test_a_host_that_has_its_command_cannot_be_excluded(shop, patching):
+    await patching.begin(["h2"])
+    assert await patching.sent() == ["h2"]
+    assert "commands cancel" in (await shop.send("POST", f"{patching.path}/exclude", {"node_id": "h2"})).text
+
+
+async def test_a_server_that_is_offline_again_holds_the_next_even_if_health_is_ignored(shop, patching):
+    await report(shop, "osd.7 is down")
+    await patching.begin(drain=False, max_concurrency="2")
+    await shop.ask("POST", f"{patching.path}/resume", {"ignore_ceph": True})
+    await patching.work()
+    await patching.end_command()
+    await shop.database.query(
+        "UPDATE nodes SET state = 'disconnected', state_changed_at = compute_now() WHERE node_id = 'h1'"
+    )
+    await shop.database.query("UPDATE node_sessions SET disconnected_at = compute_now() WHERE node_id = 'h1'")
+    await patching.work(after_s=61)
+    assert ("h1 has disconnected" in await patching.node("h2"), await patching.sent()) == (True, [])
+    await shop.ask("POST", f"{patching.path}/exclude", {"node_id": "h1"})
+    await patching.work()
+    assert await patching.sent() == ["h2"]
+
+
+@pytest.mark.parametrize("fullness", ["nearfull", "full"])
+async def test_a_pool_that_lacks_space_for_a_recovery_holds_its_servers(shop, patching, fullness):
+    await shop.database.query("UPDATE pools SET fullness = $1", fullness)
+    await patching.begin(drain=False)
+    assert await patching.node() == f"waiting ceph: pool fast: Ceph reports it as {fullness}"
+    await shop.ask("POST", f"{patching.path}/resume", {"ignore_ceph": True})
+    await patching.work()
+    assert await patching.sent() == ["h1"]

@@ -81,6 +81,8 @@ _STEP_NODES_MAX: Final = 200
 # A step takes some twenty round trips however many specs it publishes, and `SpecWork` bounds their bytes.
 _STEP_SPECS_MAX: Final = 500
 _STEP_RESULT_PAGES_MAX: Final = 5
+# A step looks past this many Ceph servers that must wait, for other nodes that can start.
+_HELD_NODES_MAX: Final = 200
 # The search for offline nodes reads all waiting nodes, so a busy rollout does it only this often.
 # This is less than `INTERVAL_MS`, so that every regular run searches.
 _OFFLINE_CHECK_MS: Final = 4_000
@@ -329,17 +331,15 @@ class RolloutController:
         ready = (
             await rollouts.ready(transaction, rollout_id=rollout.rollout_id, at_most=ready_limit) if ready_limit else []
         )
-        decision = pacing.decide(
-            pace_of(rollout),
-            with_ready(progress, ready, rollout, unapproved=approval == approvers.WAITING),
-            now_ms=rollout.now_ms,
-        )
-        match decision:
+        progress = with_ready(progress, ready, rollout, unapproved=approval == approvers.WAITING)
+        match pacing.decide(pace_of(rollout), progress, now_ms=rollout.now_ms):
             case StartNodes(count, canaries_only):
                 if canaries_only and not rollout.canaries_chosen:
                     canary_ids = [node.workflow_id for node in ready[: rollout.canaries]]
                     await rollouts.choose_canaries(transaction, rollout_id=rollout.rollout_id, workflow_ids=canary_ids)
-                nodes = await self._spared_by_ceph(transaction, rollout, ready[: min(count, _starts_max(rollout))])
+                candidates = ready[: progress.canaries_ready] if canaries_only else ready
+                slots = min(count, _starts_max(rollout))
+                nodes = await self._spared_by_ceph(transaction, rollout, candidates, slots=slots)
                 if not nodes:
                     return False
                 if canaries_only:
@@ -367,14 +367,15 @@ class RolloutController:
         return False
 
     async def _spared_by_ceph(
-        self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
+        self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode], *, slots: int
     ) -> list[ReadyNode]:
-        """Return the nodes that need not wait for Ceph. If there is none, store why the rollout waits."""
+        """Return up to `slots` nodes that need not wait for Ceph. If there is none, store why the rollout waits."""
         # A drain can take hours, so it asks again before its command.
-        held = await reboots.hold_back(transaction, rollout, nodes, reboots_now=rollout.type != WorkflowType.DRAIN)
+        reboots_now = rollout.type != WorkflowType.DRAIN
+        held = await reboots.hold_back(transaction, rollout, nodes, reboots_now=reboots_now, slots=slots)
         if len(held) == len(nodes):
             await self._wait(transaction, rollout, WaitsFor.CEPH, until_ms=None, message=held[nodes[0].subject])
-        return [node for node in nodes if node.subject not in held]
+        return [node for node in nodes if node.subject not in held][:slots]
 
     async def _wait(
         self,
@@ -467,10 +468,11 @@ def _ready_nodes_needed(rollout: StoredRollout, progress: RolloutProgress) -> in
     free_slots = min(rollout.at_once - progress.places_taken, _starts_max(rollout))
     if not progress.waiting or free_slots <= 0:
         return 0
+    needed = free_slots + (_HELD_NODES_MAX if reboots.may_reboot(rollout) else 0)
     if rollout.canaries_chosen:
-        return free_slots
+        return needed
     # All canaries are chosen at once, from the nodes that are connected when the first one starts.
-    return max(free_slots, rollout.canaries)
+    return max(needed, rollout.canaries)
 
 
 def _starts_max(rollout: StoredRollout) -> int:

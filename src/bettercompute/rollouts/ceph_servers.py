@@ -28,6 +28,7 @@ class PoolHealth:
     """None: no storage agent has reported them."""
     degradation: str
     """Why the cluster cannot spare a server. Empty: it can."""
+    fullness: str
     asked_at_ms: int
     """When the status with that `degradation` was requested. Its answer may have arrived much later."""
     problem: str
@@ -70,4 +71,7 @@ def why_wait(pool: PoolHealth, *, ignores_health: bool, now_ms: int) -> str:
         return f"its health is unknown: {pool.problem}"
     if pool.asked_at_ms < max(settled_at_ms, now_ms - STATUS_AGE_MS_MAX):
         return "a storage agent has yet to report its present health"
+    # Without space, Ceph cannot restore the replicas of a server that does not come back.
+    if not pool.degradation and pool.fullness in {"nearfull", "full"}:
+        return f"Ceph reports it as {pool.fullness}"
     return pool.degradation

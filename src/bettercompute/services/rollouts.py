@@ -27,6 +27,7 @@ from bettercompute.delivery.interruptions import RIGHTS_LOST
 from bettercompute.protocol.kinds import ALLOW_KIND, KINDS
 from bettercompute.protocol.limits import DEFAULT_NOT_AFTER_MS, MAX_NOT_AFTER_MS
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.rollouts.draining import Phase
 from bettercompute.rollouts.following import selector_of, stays_within
 from bettercompute.rollouts.pace import OPEN, WATCH_MS, RolloutState
 from bettercompute.rollouts.superseding import parts_left
@@ -44,7 +45,18 @@ from bettercompute.services.commands.targets import Targets
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.workflow_types import WORK
 from bettercompute.services.workflow_types.work import Operator, Plan, RolloutRequest, cancel_commands
-from bettercompute.store import approvers, commands, controller_runs, followers, idempotency, outbox, recovery, rollouts
+from bettercompute.store import (
+    approvers,
+    capacity,
+    commands,
+    controller_runs,
+    drains,
+    followers,
+    idempotency,
+    outbox,
+    recovery,
+    rollouts,
+)
 from bettercompute.store.api_tokens import Login, running_rollouts
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.rollouts import EndedNode, NewWorkflow, RolloutInsert, StartedNode, StoredRollout
@@ -191,7 +203,7 @@ async def cancel(context: ServiceContext, *, rollout_id: str, asked_by: str) -> 
 
 
 async def exclude(context: ServiceContext, *, rollout_id: str, node_id: str, asked_by: str) -> None:
-    """Take a node out of a rollout: skip it if it waits, stop watching it after a success, never retry a failure."""
+    """Take a node out of a rollout: skip it before its command, stop watching it after a success, retry no failure."""
     async with context.database.transaction() as transaction:
         rollout = await _lock(transaction, rollout_id)
         if rollout.state not in OPEN:
@@ -203,8 +215,11 @@ async def exclude(context: ServiceContext, *, rollout_id: str, node_id: str, ask
                 f"node {shown(node_id)} is not in this rollout: see `better-compute rollouts nodes {rollout_id}`",
             )
         workflow_id, state, command_id = work
-        if state == WorkflowState.WAITING:
+        is_draining = state == WorkflowState.RUNNING and await _stop_draining(transaction, rollout, node_id)
+        if state == WorkflowState.WAITING or is_draining:
             message = f"excluded by {asked_by}"
+            if is_draining:  # the operator may be about to reboot it, so it must get no VMs
+                message += f"; the host stays disabled until `better-compute capacity enable {node_id}`"
             ended = EndedNode(workflow_id=workflow_id, state=WorkflowState.SKIPPED, reason=EXCLUDED, message=message)
             await rollouts.end_workflows(transaction, rollout, [ended])
             held_ids = [] if command_id is None else [command_id]
@@ -227,6 +242,21 @@ async def exclude(context: ServiceContext, *, rollout_id: str, node_id: str, ask
             await rollouts.stop_watching(transaction, workflow_id=workflow_id)
         await rollouts.touch(transaction, rollout_id=rollout_id)
         await _audit(context, transaction, "rollout.exclude", rollout_id, asked_by, {"node": node_id})
+
+
+async def _stop_draining(transaction: Transaction, rollout: StoredRollout, node_id: str) -> bool:
+    """End a rollout's own drain of a running node. Return False, and do nothing, if the node is past that phase."""
+    if rollout.type != WorkflowType.DRAIN:
+        return False
+    running = await rollouts.running(transaction, rollout_id=rollout.rollout_id, overdue_after_ms=0)
+    data = next((node.data for node in running if node.subject == node_id), {})
+    if data.get("phase") != Phase.DRAINING:
+        return False
+    await capacity.lock(transaction, node_ids=[node_id])
+    drain = await drains.get(transaction, node_id)
+    if drain is not None and drain.since_ms == data.get("drain_since_ms"):
+        await drains.end(transaction, node_id, drain)
+    return True
 
 
 async def cancel_batch(

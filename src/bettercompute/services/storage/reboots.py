@@ -9,7 +9,7 @@ from bettercompute.rollouts import ceph_servers
 from bettercompute.rollouts.ceph_servers import PoolHealth
 from bettercompute.rollouts.workflows import WorkflowType
 from bettercompute.services.storage import colocation
-from bettercompute.store import pool_health, pools
+from bettercompute.store import pool_health, pools, rollout_watch
 from bettercompute.store.database import Transaction
 from bettercompute.store.rollouts import ReadyNode, RunningNode, StoredRollout
 
@@ -19,41 +19,63 @@ __all__: list[str] = []
 _STATUS_EVERY_MS: Final = 20_000
 
 
+def may_reboot(rollout: StoredRollout) -> bool:
+    """Return whether any of a rollout's nodes can have to wait for Ceph."""
+    return ceph_servers.may_reboot(rollout.kind, drains=rollout.type == WorkflowType.DRAIN, watch_ms=rollout.watch_ms)
+
+
 async def hold_back(
-    transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode | RunningNode], *, reboots_now: bool
+    transaction: Transaction,
+    rollout: StoredRollout,
+    nodes: Sequence[ReadyNode | RunningNode],
+    *,
+    reboots_now: bool,
+    slots: int = 1,
 ) -> dict[str, str]:
-    """Return by node id why these nodes must wait for Ceph. The others may go on.
+    """Return by node id why these nodes must wait for Ceph. The first `slots` of the others may go on.
 
     With `reboots_now`, the caller sends their commands in this transaction, and all rollouts then wait for them.
     """
-    if not ceph_servers.may_reboot(rollout.kind, drains=rollout.type == WorkflowType.DRAIN, watch_ms=rollout.watch_ms):
+    if not may_reboot(rollout) or not (listed := await pool_health.list_all(transaction)):
         return {}
-    listed = await pool_health.list_all(transaction)
-    if not listed:
-        return {}
-    addresses = await colocation.addresses_of(transaction, [node.subject for node in nodes])
-    for host in await pools.hosts(transaction):
-        if host.node_id in addresses:
-            addresses[host.node_id].append(host.address)
+    offline = [node.subject for node in await rollout_watch.offline(transaction, rollout)]
+    served = await _served_pools(transaction, rollout, listed, [*offline, *(node.subject for node in nodes)])
+    # This needs no status, so it also protects a rollout that ignores Ceph's health.
+    why_by_pool = {
+        pool.name: f"its Ceph server {node_id} has disconnected after its reboot"
+        for node_id in offline
+        for pool in served[node_id]
+    }
     held = {}
-    why_by_pool: dict[str, str] = {}
     for node in nodes:
-        served = [
-            pool
-            for pool in listed
-            if ceph_servers.may_serve(pool, addresses[node.subject], ignores_health=rollout.ignores_ceph)
-        ]
-        for pool in served:
+        for pool in served[node.subject]:
             if pool.name not in why_by_pool:
                 why_by_pool[pool.name] = await _why_wait(transaction, rollout, pool)
-        if blocking := next((pool.name for pool in served if why_by_pool[pool.name]), ""):
+        if blocking := next((pool.name for pool in served[node.subject] if why_by_pool[pool.name]), ""):
             held[node.subject] = f"pool {blocking}: {why_by_pool[blocking]}"
             continue
-        for pool in served:
+        for pool in served[node.subject]:
             why_by_pool[pool.name] = "another of its Ceph servers goes first"
             if reboots_now:
                 await pool_health.set_rebooting(transaction, pool.name, workflow_id=node.workflow_id)
+        slots -= 1
+        if not slots:
+            break
     return held
+
+
+async def _served_pools(
+    transaction: Transaction, rollout: StoredRollout, listed: Sequence[PoolHealth], node_ids: Sequence[str]
+) -> dict[str, list[PoolHealth]]:
+    """Return for each node the pools of which it may be a Ceph server."""
+    addresses = await colocation.addresses_of(transaction, node_ids)
+    for host in await pools.hosts(transaction):
+        if host.node_id in addresses:
+            addresses[host.node_id].append(host.address)
+    return {
+        node_id: [pool for pool in listed if ceph_servers.may_serve(pool, own, ignores_health=rollout.ignores_ceph)]
+        for node_id, own in addresses.items()
+    }
 
 
 async def _why_wait(transaction: Transaction, rollout: StoredRollout, unlocked: PoolHealth) -> str:

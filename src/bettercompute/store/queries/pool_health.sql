@@ -3,7 +3,8 @@
 -- name: pool_health.get
 -- other: read; one pool, or all. A workflow that is retried waits or drains again, and has no end
 SELECT p.name, p.monitors, p.server_addresses, p.degradation, coalesce(to_ms(p.degradation_at), 0) AS asked_at_ms,
-       p.problem, coalesce(w.state = 'running' AND NOT w.data @> '{"phase": "draining"}', false) AS is_rebooting,
+       p.problem, p.fullness,
+       coalesce(w.state = 'running' AND NOT w.data @> '{"phase": "draining"}', false) AS is_rebooting,
        coalesce(to_ms(coalesce(w.ended_at, w.started_at)), 0) AS rebooted_at_ms
   FROM pools p LEFT JOIN LATERAL (SELECT * FROM workflows WHERE workflow_id = p.reboot_workflow_id LIMIT 1) w ON true
  WHERE p.fsid <> '' AND (:name::text IS NULL OR p.name = :name) ORDER BY p.name;
