@@ -95,3 +95,20 @@ async def test_a_draining_host_has_time_to_reconnect_after_the_deadline(shop, pa
         assert (await patching.node()).startswith("running")
     await patching.work(after_s=11)
     assert (await patching.node()).startswith("failed away")
+
+
+async def test_no_later_rollout_enables_a_canary_that_failed_its_soak(shop, hosts, patching):
+    await patching.begin(canary="1", soak_ms=600_000)
+    await patching.finish_move("h1", "h2")
+    await patching.end_command()
+    fault = conditions.NewCondition(
+        node_id="h1", type="DriverUnhealthy", source="daemon", status="true", reason="", message=""
+    )
+    await conditions.set_all(shop.database, [fault])
+    for _ in range(2):
+        await patching.work(after_s=60)
+    await shop.ask("POST", f"{patching.path}/cancel")
+    later = Patching(shop, hosts)
+    await later.begin(["h1"])
+    await later.end_command()
+    assert (await later.state(), await later.enabled()) == ("succeeded", ["h2"])

@@ -19,7 +19,7 @@ __all__ = ["occupancy_shape", "visible_occupancy"]
 
 async def visible_occupancy(queries: Queries, caller: Principal, node_ids: Sequence[str]) -> dict[str, Occupancy]:
     """Return the occupancy of nodes that are in the caller's scope."""
-    found = await occupancy.of_nodes(queries, node_ids)
+    found = await occupancy.disturbed_through(queries, node_ids)
     if caller.labels is None:
         return found
     # Omit names for a label-scoped token: it may see no machines, and no bookings that extend beyond its scope.

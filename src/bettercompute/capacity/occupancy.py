@@ -66,6 +66,10 @@ class Occupancy:
     """Of a machine: the first of `node_ids` that has instances or bookings."""
     system: str = ""
     """Of a machine: a clause with the evidence that an operating system is installed. Empty: none is."""
+    shares_machine: bool = False
+    """Of a node: an occupied host runs on the same machine."""
+    hosts_beside: tuple[tuple[str, Occupancy], ...] = ()
+    """Those hosts, by node id. Empty also if they are withheld."""
 
     @property
     def is_hosting(self) -> bool:
@@ -75,7 +79,7 @@ class Occupancy:
     @property
     def is_occupied(self) -> bool:
         """Whether a customer depends on it, or may."""
-        return self.is_hosting or self.rented or self.unconfirmed
+        return self.is_hosting or self.rented or self.unconfirmed or self.shares_machine
 
     @property
     def is_in_use(self) -> bool:
@@ -83,26 +87,28 @@ class Occupancy:
         return self.is_occupied or bool(self.system)
 
     def anonymous(self) -> Occupancy:
-        """Return it without the names of customers and of their instances."""
+        """Return it without the names of customers and of their instances, and without other nodes."""
         instances, bookings = (replace(sold, names=(), owners=()) for sold in (self.instances, self.bookings))
-        return replace(self, instances=instances, bookings=bookings, tenant="")
+        return replace(self, instances=instances, bookings=bookings, tenant="", hosts_beside=())
 
     def describe(self) -> str:
         """Return a clause for each thing that depends on it, or "" if nothing does."""
         has = f"its node {self.host} has instances or bookings:" if self.host else "it has"
+        beside = summarize(dict(self.hosts_beside))
         clauses = (
             (self.rented, f"it is rented to {self.tenant or 'a tenant'}"),
             (self.is_hosting, f"{has} {' and '.join(_describe_sold(self.instances, self.bookings))}"),
             (self.system and not (self.rented or self.is_hosting), self.system),
             (self.enabled and not self.is_hosting, "it is enabled as a host"),
             (self.unconfirmed, "its use is unknown since a restore"),
+            (self.shares_machine, f"it shares its machine with {beside or 'an occupied host'}"),
         )
         return "; ".join(clause for applies, clause in clauses if applies)
 
 
 def summarize(by_name: Mapping[str, Occupancy]) -> str:
     """Return one line of bounded length about the customers of many nodes or machines, or "" if they have none."""
-    occupied = {name: occupancy for name, occupancy in by_name.items() if occupancy.is_occupied}
+    occupied = {name: occupancy for name, occupancy in _with_hosts_beside(by_name).items() if occupancy.is_occupied}
     if not occupied:
         return ""
     occupancies = occupied.values()
@@ -114,8 +120,20 @@ def summarize(by_name: Mapping[str, Occupancy]) -> str:
         parts.append(Sold(count=len(rented), owners=tuple(set(rented) - {""})).describe("rented machine"))
     if unconfirmed := sum(occupancy.unconfirmed for occupancy in occupancies):
         parts.append(f"{Sold(count=unconfirmed).describe('machine')} whose use is unknown since a restore")
+    if sharing := sum(occupancy.shares_machine for occupancy in occupancies):
+        parts.append(f"the host that shares a machine with {Sold(count=sharing).describe('node')}")
     node_names = _list_first_names(occupied, rest=f"{len(occupied) - NAMED_MAX:,} more")
     return f"{'; '.join(parts)} (on {node_names})"
+
+
+def _with_hosts_beside(by_name: Mapping[str, Occupancy]) -> dict[str, Occupancy]:
+    """List the hosts that share a node's machine under their own names, so that each counts once."""
+    found = dict(by_name)
+    for name, occupancy in by_name.items():
+        if occupancy.hosts_beside:
+            found[name] = replace(occupancy, shares_machine=False, hosts_beside=())
+            found.update(occupancy.hosts_beside)
+    return found
 
 
 def _describe_sold(instances: Sold, bookings: Sold) -> list[str]:

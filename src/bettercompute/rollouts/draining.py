@@ -79,6 +79,10 @@ class Facts:
     """The value of `reboot_wait_ms` for its command. It extends the time that the node has to return."""
     unproven: str = ""
     """Why no check since the command has proved that the node can run guests. Empty: proved, or not needed."""
+    shares_machine: bool = False
+    """It is no host, but runs on the machine of one that has customers or may get some."""
+    host_has_turn: bool = False
+    """The rollout covers that host too."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +128,8 @@ def next_step(facts: Facts) -> Step:
         if facts.is_overdue and max(facts.offline_ms, facts.waited_ms) >= _RECONNECT_MS:
             return _failed("away", "the node was still unavailable at the rollout's deadline")
         return Hold("the node is offline, or has not reported its guests")
+    if facts.shares_machine:
+        return _leave_to_host(facts)
     if facts.customers:
         return _failed("in-use", f"{facts.customers}, which cannot be migrated: run the command without --drain")
     return _next_step_of_drain(facts)
@@ -149,6 +155,18 @@ def may_still_reboot(kind: str, *, waited_ms: int) -> bool:
 
 def _runs_program(kind: str) -> bool:
     return kind.startswith(("script.", "driver.invoke"))
+
+
+def _leave_to_host(facts: Facts) -> EndWorkflow:
+    """End the turn of a node on a host's machine. Name no host, because restricted tokens can read the message."""
+    if facts.host_has_turn:
+        message = "it shares its machine with a host that has its own turn in this rollout"
+        return EndWorkflow(WorkflowState.SKIPPED, "in-use", message, cancel=True)
+    return _failed(
+        "in-use",
+        "it shares its machine with a host that is occupied or in service: run the command on that host, "
+        "or first empty the host with `better-compute capacity drain`",
+    )
 
 
 def _next_step_of_drain(facts: Facts) -> Step:

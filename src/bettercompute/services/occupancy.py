@@ -8,15 +8,28 @@ commands of one run.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from bettercompute.capacity.occupancy import Occupancy, Sold
 from bettercompute.protocol.kinds import KINDS
 from bettercompute.store import machines as stored_machines
 from bettercompute.store.database import Queries
 from bettercompute.store.machines import MachineState, MachineSummary
-from bettercompute.store.occupancy import of_nodes, subjects_of_batch
+from bettercompute.store.occupancy import hosts_beside, of_nodes, subjects_of_batch
 
 __all__ = ["of_batch", "of_machines", "of_nodes"]
+
+
+async def disturbed_through(queries: Queries, node_ids: Sequence[str]) -> dict[str, Occupancy]:
+    """Return `of_nodes`, and with it the occupied hosts that a command to another node on their machine disturbs."""
+    found = await of_nodes(queries, node_ids)
+    beside = await hosts_beside(queries, node_ids)
+    hosts = await of_nodes(queries, sorted({host_id for host_ids in beside.values() for host_id in host_ids}))
+    occupied = {host_id: host for host_id, host in hosts.items() if host.is_occupied}
+    for node_id, host_ids in beside.items():
+        if shared := tuple((host_id, occupied[host_id]) for host_id in host_ids if host_id in occupied):
+            found[node_id] = replace(found.get(node_id, Occupancy()), shares_machine=True, hosts_beside=shared)
+    return found
 
 
 async def of_machines(queries: Queries, machines: Sequence[MachineSummary]) -> dict[str, Occupancy]:
@@ -56,7 +69,7 @@ async def of_batch(queries: Queries, batch_id: str) -> dict[str, Occupancy]:
     node_ids, names = await subjects_of_batch(queries, batch_id=batch_id, kinds=kinds)
     found = await of_machines(queries, await stored_machines.summaries(queries, names=sorted(names)))
     counted = {node_id for occupancy in found.values() for node_id in occupancy.node_ids}
-    return found | await of_nodes(queries, sorted(node_ids - counted))
+    return found | await disturbed_through(queries, sorted(node_ids - counted))
 
 
 async def _find_evidence_of_systems(queries: Queries, machines: Sequence[MachineSummary]) -> dict[str, str]:

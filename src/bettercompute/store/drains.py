@@ -115,6 +115,11 @@ async def find_in_maintenance(queries: Queries, node_ids: Collection[str]) -> tu
     return None if row is None else (row["subject"], row["rollout_id"])
 
 
+async def has_turn(queries: Queries, node_ids: Collection[str], *, rollout_id: str) -> bool:
+    """Return whether a rollout covers one of these hosts."""
+    return await queries.fetch_one("drains.has_turn", rollout_id=rollout_id, node_ids=list(node_ids)) is not None
+
+
 async def has_rebooted_since(queries: Queries, *, command_id: str | None) -> bool:
     """Return whether a command's node is known to have rebooted since it was sent the command."""
     return await queries.fetch_one("drains.rebooted_since", command_id=command_id) is not None

@@ -27,6 +27,19 @@ async def of_nodes(queries: Queries, node_ids: Sequence[str]) -> dict[str, Occup
     return found
 
 
+async def hosts_beside(queries: Queries, node_ids: Sequence[str]) -> dict[str, list[str]]:
+    """Return, for each node that is no host but runs on the machine of one, the hosts that have its boot id.
+
+    Hosts do not count for each other: several share a kernel only where they are simulated.
+    """
+    found: dict[str, list[str]] = {}
+    for page in slices(node_ids, _PAGE_NODES):
+        for row in await queries.fetch("occupancy.shared_machines", node_ids=list(page)):
+            for node_id in row["node_ids"]:
+                found.setdefault(node_id, []).extend(row["host_ids"])
+    return found
+
+
 async def subjects_of_batch(queries: Queries, *, batch_id: str, kinds: Sequence[str]) -> tuple[set[str], set[str]]:
     """Return the nodes, and the machines, that a batch's commands of these kinds act on."""
     rows = await queries.fetch("occupancy.subjects_of_batch", batch_id=batch_id, kinds=list(kinds))

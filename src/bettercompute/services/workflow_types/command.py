@@ -115,7 +115,7 @@ async def send(
 
 async def _occupied(transaction: Transaction, node_ids: Sequence[str]) -> dict[str, str]:
     """Return the message for each occupied node. Omit customer names, because restricted tokens can read it."""
-    found = await occupancy.of_nodes(transaction, node_ids)
+    found = await occupancy.disturbed_through(transaction, node_ids)
     return {node_id: usage.anonymous().describe() for node_id, usage in found.items() if usage.is_occupied}
 
 

@@ -33,6 +33,7 @@ from bettercompute.services.workflow_types.work import ACTOR, cancel_commands
 from bettercompute.store import bookings, capacity, rollouts
 from bettercompute.store import drains as stored_drains
 from bettercompute.store.database import Transaction
+from bettercompute.store.occupancy import hosts_beside
 from bettercompute.store.rollouts import EndedNode, ReadyNode, RunningNode, StartedNode, StoredRollout
 from bettercompute.text.quantities import format_duration
 from bettercompute.vms import lacks
@@ -83,11 +84,13 @@ class DrainWork(CommandWork):
         """
         notes = {}
         for row in await capacity.lock(transaction, node_ids=node_ids):
-            if row.enabled:
+            if row.enabled or await stored_drains.is_disabled_by_rollout(transaction, row.node_id):
                 await hosts.disable_for_rollout(
                     context, transaction, row.node_id, rollout_id=rollout.rollout_id, asked_by=rollout.leader
                 )
                 notes[row.node_id] = f"; the host is disabled until `better-compute capacity enable {row.node_id}`"
+        # Disable them as an operator does, so that no later turn of any rollout enables them.
+        await hosts.disable(context, transaction, list(notes), asked_by=rollout.leader)
         return notes
 
 
@@ -211,6 +214,9 @@ class Turn:
         )
         if self.phase is Phase.RETURNING or why_held or not facts.is_present:
             return facts
+        if host_ids := await _hosts_in_service_beside(transaction, node_id):
+            has_turn = await stored_drains.has_turn(transaction, host_ids, rollout_id=rollout.rollout_id)
+            return replace(facts, shares_machine=True, host_has_turn=has_turn)
         drain = await stored_drains.get(transaction, node_id)
         guests = len(await drains.residents_of(transaction, node_id, leaves_stopped=True))
         obstacle = "" if drain is None else drain.obstacle
@@ -324,6 +330,17 @@ class Turn:
         if step.cancel and node.command_id is not None:
             await cancel_commands(context, transaction, [node.command_id], asked_by=ACTOR, why=step.message)
         return True
+
+
+async def _hosts_in_service_beside(transaction: Transaction, node_id: str) -> list[str]:
+    """Return the hosts on a node's machine that have customers, or may get some without an operator's action."""
+    host_ids = (await hosts_beside(transaction, [node_id])).get(node_id, [])
+    occupied_or_enabled = await occupancy.of_nodes(transaction, host_ids)
+    return [
+        host_id
+        for host_id in host_ids
+        if host_id in occupied_or_enabled or await stored_drains.is_disabled_by_rollout(transaction, host_id)
+    ]
 
 
 async def _runtime_for_guests(transaction: Transaction, node_id: str) -> str | None:

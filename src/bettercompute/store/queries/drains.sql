@@ -52,6 +52,10 @@ SELECT subject, rollout_id FROM workflows
  WHERE subject = ANY (:node_ids::text[]) AND state = 'running' AND type = 'drain' AND data ->> 'phase' <> 'draining'
  ORDER BY subject LIMIT 1;
 
+-- name: drains.has_turn
+-- other: read; one of these hosts that the rollout covers
+SELECT subject FROM workflows WHERE rollout_id = :rollout_id AND subject = ANY (:node_ids::text[]) LIMIT 1;
+
 -- name: drains.rebooted_since
 -- other: read
 SELECT c.id FROM commands c JOIN node_sessions s ON s.node_id = c.node_id

@@ -1,0 +1,114 @@
+"""A second bcd on a VM host, such as a storage agent, must not be a way to reboot that host's VMs."""
+
+import pytest
+
+from tests.instances.made_up_hosts import add_node
+from tests.instances.migrating_hosts import hosts  # noqa: F401 - a fixture
+from tests.instances.patching import Patching
+from tests.instances.shop import api_context, context, folder, shop, store  # noqa: F401 - fixtures
+
+# ruff: noqa: F811 - fixtures
+
+SKIP = {"drain": False, "skip_occupied": True}
+
+
+async def set_boot_id(shop, boot_id, *node_ids):
+    await shop.database.query("UPDATE node_sessions SET boot_id = $1 WHERE node_id = ANY ($2)", boot_id, node_ids)
+
+
+@pytest.fixture
+async def patching(shop, hosts):
+    """The agent s1 runs on h1, which has the VM `web`."""
+    await add_node(shop.database, "s1", role="storage", claimed=(), labels={"team": "storage"})
+    await shop.database.query("UPDATE node_sessions SET capabilities = capabilities || '{reboot}'")
+    await set_boot_id(shop, "one", "h1", "s1")
+    await set_boot_id(shop, "two", "h2")
+    return Patching(shop, hosts)
+
+
+async def preview(shop, *node_ids, who="admin"):
+    return await shop.ask("POST", "commands/preview", {"kind": "node.reboot", "nodes": node_ids}, who=who)
+
+
+@pytest.mark.parametrize("role", ["storage", "site", "node"])
+@pytest.mark.parametrize(("fields", "outcome"), [({}, "failed in-use"), (SKIP, "skipped in-use")])
+async def test_a_rollout_does_not_reboot_vms_through_it(shop, patching, role, fields, outcome):
+    await shop.database.query("UPDATE nodes SET role = $1 WHERE node_id = 's1'", role)
+    await patching.begin(["s1"], **fields)
+    node = await patching.node("s1")
+    assert (await patching.sent(), node.startswith(outcome), "h1" in node) == ([], True, False)
+    assert await patching.enabled() == ["h1", "h2"]
+
+
+async def test_a_drain_of_all_nodes_reboots_the_machine_once(patching):
+    await patching.begin(["h1", "h2", "s1"])
+    for old, new in (("h1", "h2"), ("h2", "h1")):
+        await patching.finish_move(old, new)
+        assert await patching.sent() == [old]
+        await patching.end_command()
+    assert (await patching.sent(), await patching.state()) == ([], "succeeded")
+    assert (await patching.node("s1")).startswith("skipped in-use")
+
+
+@pytest.mark.parametrize("host", ["enabled", "in another rollout", "disabled"])
+async def test_a_drain_needs_an_empty_host_to_stay_empty(shop, hosts, patching, host):
+    await set_boot_id(shop, "two", "s1")
+    if host == "disabled":
+        await shop.ask("POST", "capacity/disable", {"node_ids": ["h2"]})
+    elif host == "in another rollout":
+        await Patching(shop, hosts).begin(["h2"])
+    await patching.begin(["s1"])
+    assert ("s1" in await patching.sent()) == (host == "disabled")
+
+
+@pytest.mark.parametrize("fields", [{}, SKIP])
+async def test_it_is_judged_again_at_its_turn(shop, patching, fields):
+    await set_boot_id(shop, "old", "s1")
+    await patching.begin(["h2", "s1"], max_concurrency="1", **fields)
+    await set_boot_id(shop, "one", "s1")
+    await patching.end_command()
+    assert (await patching.sent(), "in-use" in await patching.node("s1")) == ([], True)
+
+
+async def test_it_may_reconnect_before_the_host_after_a_reboot(shop, patching):
+    await shop.database.query(
+        "UPDATE node_sessions SET boot_id = 'next', recent_boots = $1::text::jsonb WHERE node_id = 's1'",
+        '[{"boot_id": "one", "seen_ms": 1, "forked": false}, {"boot_id": "next", "seen_ms": 2, "forked": false}]',
+    )
+    await patching.begin(["s1"], **SKIP)
+    assert await patching.sent() == []
+
+
+async def test_a_run_names_the_customers_once(shop, patching):
+    affects = (await preview(shop, "h1"))["affects"]
+    assert "(web) of" in affects
+    for node_ids in (["s1"], ["h1", "s1"]):
+        assert (await preview(shop, *node_ids))["affects"] == affects
+    occupancy = (await preview(shop, "s1"))["occupancy"]["s1"]
+    assert (occupancy["occupied"], "h1" in occupancy["message"]) == (True, True)
+    assert (await shop.ask("POST", "commands", {"kind": "node.reboot", "nodes": ["s1"]}))["affects"] == affects
+
+
+async def test_a_restricted_token_learns_nothing_about_the_host(shop, patching):
+    await shop.add_token("storage", labels={"team": "storage"})
+    answer = await preview(shop, "s1", who="storage")
+    assert answer["affects"] == "the host that shares a machine with 1 node (on s1)"
+    occupancy = answer["occupancy"]["s1"]
+    assert (occupancy["occupied"], occupancy["instances"]) == (True, 0)
+    assert occupancy["message"] == "it shares its machine with an occupied host"
+
+
+async def test_a_customers_node_gains_nothing_by_claiming_a_boot_id(shop, patching):
+    await shop.database.query("UPDATE nodes SET tenant_controlled = true WHERE node_id = 's1'")
+    answer = await preview(shop, "s1")
+    assert (answer["affects"], answer["occupancy"]["s1"]["message"]) == (
+        "1 rented machine (on s1)",
+        "it is rented to a tenant",
+    )
+
+
+async def test_hosts_that_are_simulated_on_one_machine_are_drained_as_usual(shop, patching):
+    await set_boot_id(shop, "one", "h2")
+    await patching.begin(["h1"])
+    await patching.finish_move("h1", "h2")
+    assert await patching.sent() == ["h1"]
