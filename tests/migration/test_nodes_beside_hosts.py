@@ -112,3 +112,14 @@ async def test_hosts_that_are_simulated_on_one_machine_are_drained_as_usual(shop
     await patching.begin(["h1"])
     await patching.finish_move("h1", "h2")
     assert await patching.sent() == ["h1"]
+
+
+@pytest.mark.parametrize(("node_ids", "counts"), [(["s1"], True), (["h1"], True), (["h1", "s1"], False)])
+async def test_the_host_counts_unless_neither_may_reboot(shop, patching, node_ids, counts):
+    await shop.database.query(
+        "UPDATE node_sessions SET capabilities = array_remove(capabilities, 'reboot') WHERE node_id = ANY ($1)",
+        node_ids,
+    )
+    body = {"kind": "inventory.refresh", "nodes": ["s1"]}
+    answer = await shop.ask("POST", "commands/preview", body, with_occupancy=True)
+    assert ("s1" in answer["occupancy"]) == counts

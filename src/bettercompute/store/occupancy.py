@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from bettercompute.capacity.occupancy import NAMED_MAX, Occupancy, Sold
+from bettercompute.protocol import capabilities
 from bettercompute.store.database import Queries, Row
 from bettercompute.store.slices import slices
 
@@ -30,11 +31,12 @@ async def of_nodes(queries: Queries, node_ids: Sequence[str]) -> dict[str, Occup
 async def hosts_beside(queries: Queries, node_ids: Sequence[str]) -> dict[str, list[str]]:
     """Return, for each node that is no host but runs on the machine of one, the hosts that have its boot id.
 
-    Hosts do not count for each other: several share a kernel only where they are simulated.
+    Hosts do not count for each other: several share a kernel only where they are simulated. Nor do a node and a host
+    of which neither may reboot the machine, as in `better-compute dev` or in containers.
     """
     found: dict[str, list[str]] = {}
     for page in slices(node_ids, _PAGE_NODES):
-        for row in await queries.fetch("occupancy.shared_machines", node_ids=list(page)):
+        for row in await queries.fetch("occupancy.shared_machines", node_ids=list(page), reboot=capabilities.REBOOT):
             for node_id in row["node_ids"]:
                 found.setdefault(node_id, []).extend(row["host_ids"])
     return found

@@ -29,20 +29,21 @@ SELECT * FROM (
 
 -- name: occupancy.shared_machines
 -- other: read; the boots that these nodes, unless they are hosts, share with hosts. A tenant's node could name any boot.
--- Earlier boots count, because a node may reconnect before the host does. Each boot is looked up once
+-- Earlier boots count, because a node may reconnect before the host does. Many nodes may name the same boot
 WITH boots AS MATERIALIZED (
-  SELECT boot.id, array_agg(s.node_id) AS node_ids
+  SELECT boot.id, :reboot::text = ANY (s.capabilities) AS may_reboot, array_agg(s.node_id) AS node_ids
     FROM node_sessions s JOIN nodes n USING (node_id)
    CROSS JOIN LATERAL (
          SELECT s.boot_id UNION SELECT earlier ->> 'boot_id' FROM jsonb_array_elements(s.recent_boots) earlier) boot (id)
    WHERE s.node_id = ANY (:node_ids::text[]) AND NOT n.tenant_controlled
      AND NOT EXISTS (SELECT FROM capacity c WHERE c.node_id = s.node_id AND c.room IS NOT NULL OFFSET 0)
-   GROUP BY boot.id)
+   GROUP BY 1, 2)
 SELECT boots.node_ids, hosts.host_ids
   FROM boots CROSS JOIN LATERAL (
        SELECT array_agg(s.node_id) AS host_ids
          FROM node_sessions s JOIN capacity c USING (node_id) JOIN nodes n USING (node_id)
-        WHERE s.boot_id = boots.id AND c.room IS NOT NULL AND NOT n.tenant_controlled) hosts
+        WHERE s.boot_id = boots.id AND c.room IS NOT NULL AND NOT n.tenant_controlled
+          AND (boots.may_reboot OR :reboot::text = ANY (s.capabilities))) hosts
  WHERE hosts.host_ids IS NOT NULL;
 
 -- name: occupancy.subjects_of_batch
