@@ -24,12 +24,14 @@ async def test_a_quota_limits_the_free_space_and_is_reported_before_writes_wait(
     usage, names = {"stored": 900, "objects": 90, "max_avail": 5000}, ("guests", "data")
 
     async def call(_):
-        pools = [{"pool_name": each, **unlimited, **(settings if each == name else {})} for each in names]
+        usual = {"size": 3, "min_size": 2, **unlimited}
+        pools = [{"pool_name": each, **usual, **(settings if each == name else {})} for each in names]
         return {
             "mon dump": {"mons": []},
             "mon versions": {},
             "osd dump": {"osds": [], "pools": pools},
             "df": {"pools": [{"name": each, "stats": usage} for each in names]},
+            "status": {"quorum": [], "mgrmap": {"available": False}},
             "own": "",
             "data pool": "data",
         }
