@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from bettercompute import __version__
 from bettercompute.cli.plain_parser import PlainParser
-from bettercompute.daemon import launcher
+from bettercompute.daemon import footprint, launcher
 from bettercompute.daemon.launcher import DEFAULT_CONFIG, Launch
 from bettercompute.errors import BetterComputeError, Bug, Refused
 from bettercompute.logs import stream
@@ -48,6 +48,7 @@ def main() -> None:
     # structlog imports these if they are installed, which would waste a tenth of an idle daemon's memory.
     for unused in ("rich", "greenlet"):
         sys.modules[unused] = None  # type: ignore[assignment]  # None makes the import fail
+    footprint.import_shutil()
     stream.standard_error()
     replace_unencodable_characters()
     if not started.trial:
@@ -90,9 +91,7 @@ def run(arguments: list[str], started: Launch | None = None) -> int:
 
 def node(options: argparse.Namespace) -> int:
     """Run the daemon until it is stopped."""
-    from bettercompute.daemon.footprint import make_imports_lean
-
-    make_imports_lean()
+    footprint.make_imports_lean()
 
     import asyncio
 

@@ -29,6 +29,20 @@ def make_imports_lean() -> None:
     _import_hyperframe()
 
 
+def import_shutil() -> None:
+    """Import shutil without the compressors that it loads for `make_archive`. Call this before argparse imports it.
+
+    They take 1 MB, and can still be imported afterwards.
+    """
+    unused = [name for name in ("bz2", "lzma", "compression.zstd") if name not in sys.modules]
+    sys.modules.update(dict.fromkeys(unused))  # type: ignore[arg-type]  # None makes the import fail
+    try:
+        import_module("shutil")
+    finally:
+        for name in unused:
+            del sys.modules[name]
+
+
 def _import_hyperframe() -> None:
     """Import hyperframe without `importlib.metadata`, which takes 1 MB and which it uses only in unreleased builds.
 

@@ -24,7 +24,6 @@ import shlex
 import shutil
 import signal
 import sys
-import tarfile
 import zlib
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -287,6 +286,8 @@ def read_manifest(release_dir: Path) -> Manifest:
 
 def unpack(release_dir: Path, *, stopped: Callable[[], bool]) -> None:
     """Unpack the archive in `release_dir` durably, then delete the archive. `stopped` is checked between files."""
+    import tarfile  # imported late, for the memory of an idle bcd
+
     archive = release_dir / ARCHIVE_FILE
     try:
         with tarfile.open(archive, "r:gz") as tar:

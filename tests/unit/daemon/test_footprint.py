@@ -5,13 +5,19 @@ import sys
 
 PROGRAM = """
 import sys
-from bettercompute.daemon.footprint import make_imports_lean
+from bettercompute.daemon.footprint import import_shutil, make_imports_lean
 
+import_shutil()
 make_imports_lean()
 import hyperframe
 assert hyperframe.__version__ and "importlib.metadata" not in sys.modules
 
-import dataclasses, importlib.metadata
+import bettercompute.daemon.agent, bettercompute.daemon.instances.part
+needless = {"bz2", "lzma", "compression.zstd", "tarfile", "zoneinfo", "bettercompute.daemon.instances.checks"}
+assert not needless & set(sys.modules), needless & set(sys.modules)
+
+import bz2, dataclasses, importlib.metadata, lzma
+from compression import zstd
 from bettercompute import driver
 from bettercompute.daemon.instances import rules
 from bettercompute.transport.link import bound_stdlib_tls  # a former name

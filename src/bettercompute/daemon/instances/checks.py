@@ -10,6 +10,7 @@ import re
 from collections.abc import Callable, Collection, Iterator
 
 from bettercompute.daemon.instance_settings import LIBVIRT_KVM, parse_endpoint
+from bettercompute.daemon.instances.runtime import is_obeyed
 from bettercompute.protocol import limits, messages
 from bettercompute.text.uuids import is_uuid
 from bettercompute.vms import imports
@@ -58,11 +59,6 @@ def is_backup(image: messages.InstanceImage) -> bool:
 def starts_with_empty_disk(spec: messages.InstanceSpec) -> bool:
     """Return whether the root disk starts empty, for an ISO installer. A restored VM has an image instead."""
     return spec.from_iso and not spec.image.url
-
-
-def is_obeyed(entry: messages.InstanceSpec) -> bool:
-    """Return whether a spec asks for a VM. Other specs only name an IP address for the metadata service."""
-    return bool(entry.runtime) and entry.changed_at_ms > 0
 
 
 def is_usable_pool(pool: messages.HostPool) -> bool:

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from bettercompute.daemon.access import denial_of
 from bettercompute.daemon.instance_settings import FILES, LIBVIRT_KVM, RUNTIME_KIND, runtimes_of
-from bettercompute.daemon.instances.checks import is_id
 from bettercompute.daemon.instances.disks.file_system import space_at
 from bettercompute.daemon.instances.examination import Verdict, examine, lacking_for_backups, lacking_for_pools
 from bettercompute.daemon.instances.folders import NULL_ROUTES, TRIAL, inserted_iso_bytes
@@ -27,6 +26,7 @@ from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.inventory.room import host_room, x86_level
 from bettercompute.protocol import capabilities, messages, powers
 from bettercompute.protocol.limits import MAX_LABELS
+from bettercompute.text.uuids import is_uuid
 
 if TYPE_CHECKING:
     from bettercompute.daemon.config import DaemonConfig
@@ -240,7 +240,7 @@ class LocalHosting:
             return False
         # The worker must also run after the last instance is deleted, to empty the trash. `FileRecords` keeps the
         # records of deleted instances in "deleted".
-        return "deleted" in names or NULL_ROUTES in names or any(map(is_id, names))
+        return "deleted" in names or NULL_ROUTES in names or any(map(is_uuid, names))
 
     def open(self) -> Ports:
         """Return the ports for a worker. They are imported late: a host without instances must stay small."""

@@ -20,12 +20,11 @@ import structlog
 
 from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.handlers import HandlerFailed
-from bettercompute.daemon.instances.checks import is_obeyed
 from bettercompute.daemon.instances.disks.disk_usage import DiskUsage
 from bettercompute.daemon.instances.fitness import Fitness
 from bettercompute.daemon.instances.hosting import Hosting, LocalHosting
 from bettercompute.daemon.instances.memory.watch import MemoryWatch
-from bettercompute.daemon.instances.runtime import InstanceFailed
+from bettercompute.daemon.instances.runtime import InstanceFailed, is_obeyed
 from bettercompute.daemon.optional import Offer
 from bettercompute.daemon.sections import SectionFailed
 from bettercompute.daemon.status.conditions import Conditions

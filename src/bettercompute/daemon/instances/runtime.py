@@ -15,7 +15,6 @@ from typing import Final, Literal, Protocol, runtime_checkable
 
 from bettercompute.daemon.instances.guest.agent_faults import AgentFaults
 from bettercompute.protocol import messages
-from bettercompute.vms.guest.guest_options import WINDOWS
 
 __all__ = [
     "SHUTDOWN_S",
@@ -268,6 +267,8 @@ def can_report_free_pages(entry: messages.InstanceSpec) -> bool:
 
     Windows reports no free pages, VFIO pins all memory, and huge pages stay reserved.
     """
+    from bettercompute.vms.guest.guest_options import WINDOWS  # imported late, for the memory of an idle bcd
+
     return entry.os != WINDOWS and not entry.device_ids and not entry.placement.huge_page_bytes
 
 
@@ -298,3 +299,8 @@ def copies_only_stopped() -> InstanceFailed:
     return InstanceFailed(
         "not-stopped", "the host's runtime cannot copy the disk of a running guest: stop the instance"
     )
+
+
+def is_obeyed(entry: messages.InstanceSpec) -> bool:
+    """Return whether a spec asks for a VM. Other specs only name an IP address for the metadata service."""
+    return bool(entry.runtime) and entry.changed_at_ms > 0
