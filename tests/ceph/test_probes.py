@@ -105,6 +105,7 @@ async def test_an_image_in_an_erasure_coded_pool_is_written_reverted_and_removed
                 await steps(cluster)
             image, stored = await probe_of(ceph, cluster, HOST), await cluster.probe_image(HOST)
             number = await cluster.create_snapshot(stored, "blank")
+            assert await cluster.programs.call("find_dependents", image_ids=[stored.id]) == {}
             with site.host.entered():
                 assert (await host.probe(image, HOST), await host.is_blank(image)) == ("", False)
                 await host.save(image, "firmware", b"variables")

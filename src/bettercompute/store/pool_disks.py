@@ -101,6 +101,12 @@ async def list_unconfirmed(queries: Queries, *pools: str, at_most: int) -> list[
     return await get_many(queries, [row["disk_id"] for row in rows])
 
 
+async def find_oldest_deleted(queries: Queries, pool: str, *, age_ms: int) -> str:
+    """Return the id of the disk that has been in a pool's trash longest, if over `age_ms`. Empty: there is none."""
+    rows = await queries.fetch("pool_disks.oldest_deleted", pool=pool, age_ms=age_ms)
+    return rows[0]["disk_id"] if rows else ""
+
+
 async def insert(
     transaction: Transaction,
     disk_id: str,

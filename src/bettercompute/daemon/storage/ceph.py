@@ -30,6 +30,7 @@ _REMOVAL_TIMEOUT_MS: Final = 30 * 60_000
 # for their objects for `_LISTING_MS`, and if that is not enough, removes objects by name for `_REMOVING_MS`.
 _LISTING_MS: Final = 60_000
 _REMOVING_MS: Final = 5 * 60_000
+_SEARCH_MS: Final = 2 * 60_000
 # Ceph's default `nearfull` ratio for OSDs.
 _NEAR_QUOTA_PERCENT: Final = 85
 _ATTACKS: Final = {"read": "read another disk", "blocklist": "blocklist another host"}
@@ -150,6 +151,18 @@ class CephCluster:
         # It also fails if the image is large enough already.
         if outcome.exit_code and (await self.programs.call("find_image", name=image.name))["size_bytes"] < size_bytes:
             raise failure(outcome)
+
+    async def find_dependents(self, images: Collection[Image]) -> dict[Image, str]:
+        """Search the whole cluster, but only for images that seem cloned. If the search fails, only those stay."""
+        by_id = {image.id: image for image in images}
+        suspects = await self.programs.call("may_have_dependents", image_ids=list(by_id), timeout_ms=_SEARCH_MS)
+        if not suspects:
+            return {}
+        try:
+            found = await self.programs.call("find_dependents", image_ids=suspects, timeout_ms=_SEARCH_MS)
+        except HandlerFailed as error:
+            found = dict.fromkeys(suspects, f"the search for its clones has failed: {error.message}")
+        return {by_id[image_id]: why for image_id, why in found.items()}
 
     async def remove_images(self, images: Mapping[Image, Collection[int]], *, sizes_bytes: Mapping[Image, int]) -> None:
         """Remove images. A small pool is listed to find their objects, whose names a host can choose freely."""

@@ -100,6 +100,10 @@ class Cluster(Protocol):
         """Grow an image to at least `size_bytes`."""
         ...
 
+    async def find_dependents(self, images: Collection[Image]) -> dict[Image, str]:
+        """Return the images whose data another image may need, such as a clone, each with the reason and its fix."""
+        ...
+
     async def remove_images(self, images: Mapping[Image, Collection[int]], *, sizes_bytes: Mapping[Image, int]) -> None:
         """Remove images, each with these snapshots and its objects, also in a full pool.
 

@@ -17,6 +17,7 @@ import os
 import re
 import signal
 import socket
+import struct
 import sys
 import time
 from collections import deque
@@ -30,6 +31,10 @@ _RECORDS = "bc_records"
 _DATA_POOLS = "data-pool/"
 _OBJECTS_LEFT = "objects-left/"
 _DIRECTORY = "rbd_directory"
+_RBD_TRASH = "rbd_trash"
+# In an entry of RBD's trash, the seventh byte says why the image is there.
+_IS_MIGRATING = re.compile(rb".{6}\x02", re.DOTALL)
+_SNAPSHOT_KEYS_MAX = 1000
 # LIBRADOS_OPERATION_FULL_TRY and LIBRADOS_OPERATION_FULL_FORCE.
 _EVEN_IF_FULL = 64 | 128
 _REMOVALS_IN_FLIGHT = 32
@@ -49,6 +54,11 @@ def _parse_answer(output: bytes) -> Any:
         return json.loads(output)
     except json.JSONDecodeError:
         return json.loads(_STRING_OR_NON_FINITE.sub(lambda found: found[1] or b"null", output))
+
+
+def _encoded(text: str) -> bytes:
+    """Return a string as Ceph encodes it."""
+    return struct.pack("<I", len(text)) + text.encode()
 
 
 def _errno(error: Exception) -> int:
@@ -113,19 +123,7 @@ class _Pool:
         return {name: value.decode() for name, value in self._omap_values(_RECORDS, names).items()}
 
     def scan(self, prefix: str, after: str, limit: int) -> dict[str, str]:
-        found: dict[str, str] = {}
-        # An OSD may return fewer than were asked for.
-        while len(found) < limit:
-            page = {}
-            with self._rados.ReadOpCtx() as operation, _Ignoring(errno.ENOENT):
-                values, _ = self._pool.get_omap_vals(operation, after, prefix, limit - len(found))
-                self._pool.operate_read_op(operation, _RECORDS)
-                page = {name: value.decode() for name, value in values}
-            if not page:
-                break
-            found.update(page)
-            after = max(page)
-        return found
+        return {name: value.decode() for name, value in self._omap_range(_RECORDS, prefix, after, limit).items()}
 
     def commit(self, changes: dict[str, str], expected: dict[str, str]) -> bool:
         """Write `changes` atomically if the records match `expected`, and return whether they did.
@@ -151,6 +149,28 @@ class _Pool:
         size = header.get("size", b"")[:8]
         prefix = header.get("object_prefix", b"")[4:100].decode(errors="replace")
         return {"id": image_id, "is_whole": bool(size), "size_bytes": int.from_bytes(size, "little"), "prefix": prefix}
+
+    def may_have_dependents(self, image_ids: list[str]) -> list[str]:
+        """Return the images for which `find_dependents` is worth its cost."""
+        return [image_id for image_id in image_ids if self._is_migrating(image_id) or self._may_be_cloned(image_id)]
+
+    def find_dependents(self, image_ids: list[str]) -> dict[str, str]:
+        """Return why each image must stay, if another image reads from it. No host can write what this relies on."""
+        found = dict.fromkeys(filter(self._is_migrating, image_ids), "`rbd migration` has begun: commit or abort it")
+        for pool_name in self._cluster.list_pools():
+            for name, parent in self._open(pool_name).list_parents():
+                why = f"flatten or remove its clone {name}; without deep-flatten, remove that clone's snapshots too"
+                found.update((image_id, why) for image_id in image_ids if _encoded(image_id) in parent)
+        return found
+
+    def list_parents(self) -> Iterator[tuple[str, bytes]]:
+        """Yield the full name and the encoded parent of each foreign image in all namespaces of the pool."""
+        with _Ignoring(errno.EOPNOTSUPP):  # an erasure-coded pool has no omap, and so no headers
+            for key in ("", *self._omap_range("rbd_namespace", "name_")):
+                self._pool.set_namespace(namespace := key.removeprefix("name_"))
+                for image_id, name in self._foreign_images().items():
+                    parent = self._omap_values(f"rbd_header.{image_id}", ["parent"]).get("parent", b"")
+                    yield "/".join(filter(None, (self._name, namespace, name))), parent
 
     def remove_images(self, images: list[dict[str, Any]], *, listing_ms: int, removing_ms: int) -> bool:
         """Remove images by their ids, and return whether that has finished. If not, the next call continues.
@@ -269,6 +289,35 @@ class _Pool:
     def _open(self, name: str) -> _Pool:
         return _Pool(self._rados, self._cluster, self._cluster.open_ioctx(name), name)
 
+    def _is_migrating(self, image_id: str) -> bool:
+        return any(map(_IS_MIGRATING.match, self._omap_values(_RBD_TRASH, [f"id_{image_id}"]).values()))
+
+    def _may_be_cloned(self, image_id: str) -> bool:
+        """Return whether a header lists a clone of format 2, has a protected snapshot as format 1 needs, or is odd.
+
+        A host can forge either answer. But a host that hides a clone could as well have overwritten the clone's data.
+        """
+        header = f"rbd_header.{image_id}"
+        try:
+            keys = self._omap_range(header, "snap", limit=_SNAPSHOT_KEYS_MAX)
+            if len(keys) == _SNAPSHOT_KEYS_MAX or any(key.startswith("snap_children_") for key in keys):
+                return True
+            numbers = [struct.pack("<Q", int(key[9:], 16)) for key in keys if key.startswith("snapshot_")]
+            return any(self._pool.execute(header, "rbd", "get_protection_status", each)[1] != b"\0" for each in numbers)
+        except (ValueError, struct.error, self._rados.Error):
+            return True
+
+    def _foreign_images(self) -> dict[str, str]:
+        """Return the names of the images that are not ours by id, also those in RBD's trash.
+
+        Our disks and probes are never clones, whatever their hosts have written into their headers.
+        """
+        listed = self._omap_range(_DIRECTORY, "id_")
+        names = {key[3:]: value[4:].decode(errors="replace") for key, value in listed.items()}
+        names |= {key[3:]: f"{key[3:]} (in `rbd trash`)" for key in self._omap_range(_RBD_TRASH, "id_")}
+        ours = {json.loads(text).get("imageId") for text in self._omap_range(_RECORDS, "disk/").values()}
+        return {key: name for key, name in names.items() if key not in ours and not name.startswith("bc-probe-")}
+
     def _count_data_objects(self, image_id: str, size_bytes: int) -> int:
         """Return how many data objects an image can have. A forged header changes that only within bounds."""
         header = self._omap_values(f"rbd_header.{image_id}", ["order", "stripe_count"])
@@ -333,6 +382,21 @@ class _Pool:
 
     def _blocklist(self, verb: str, address: str, **options: float) -> None:
         self.ask({"prefix": "osd blocklist", "blocklistop": verb, "addr": address, **options})
+
+    def _omap_range(self, object_name: str, prefix: str, after: str = "", limit: int = 1 << 30) -> dict[str, bytes]:
+        found: dict[str, bytes] = {}
+        # An OSD may return fewer than were asked for.
+        while len(found) < limit:
+            page = {}
+            with self._rados.ReadOpCtx() as operation, _Ignoring(errno.ENOENT):
+                values, _ = self._pool.get_omap_vals(operation, after, prefix, limit - len(found))
+                self._pool.operate_read_op(operation, object_name)
+                page = dict(values)
+            if not page:
+                break
+            found.update(page)
+            after = max(page)
+        return found
 
     def _omap_values(self, object_name: str, keys: list[str]) -> dict[str, bytes]:
         with self._rados.ReadOpCtx() as operation, _Ignoring(errno.ENOENT):

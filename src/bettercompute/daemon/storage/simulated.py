@@ -93,6 +93,10 @@ class SimulatedCluster:
             found = _existing(state, image)
             found.size_bytes = max(found.size_bytes, size_bytes)
 
+    async def find_dependents(self, images: Collection[Image]) -> dict[Image, str]:  # noqa: ARG002 - see below
+        """Return nothing: the simulated cluster has no clones."""
+        return {}
+
     async def remove_images(
         self,
         images: Mapping[Image, Collection[int]],

@@ -20,7 +20,7 @@ import structlog
 
 from bettercompute.daemon.handlers import HandlerFailed
 from bettercompute.daemon.storage import records
-from bettercompute.daemon.storage.cluster import Cluster, Image
+from bettercompute.daemon.storage.cluster import CephTimeout, Cluster, Image
 from bettercompute.daemon.storage.records import SNAPSHOTS, RecordConflict
 from bettercompute.protocol import messages
 from bettercompute.vms.storage import pool_snapshots
@@ -146,7 +146,14 @@ class _SnapshotUpdate:
         name = f"{_NUMBERS}{snapshot.number}"
         is_own = (await self.cluster.read([name]))[name] == self.disk_id
         if is_own:
-            await self.cluster.remove_snapshot(self.image, snapshot.number)
+            try:
+                await self.cluster.remove_snapshot(self.image, snapshot.number)
+            except CephTimeout:
+                raise
+            except HandlerFailed as failure:
+                # Ceph keeps a snapshot that an admin has protected for a clone. That must not hold up the later ones.
+                log.warning("a snapshot could not be removed yet", image=self.image.name, why=failure.message)
+                return
         else:
             log.warning("a snapshot stays, because its number may be another disk's", image=self.image.name)
         self.record.snapshots.remove(snapshot)

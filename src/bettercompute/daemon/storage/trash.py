@@ -8,12 +8,16 @@ from __future__ import annotations
 
 from typing import Final
 
+import structlog
+
 from bettercompute.daemon.storage import records, snapshots
 from bettercompute.daemon.storage.cluster import Cluster
 from bettercompute.daemon.storage.records import DISKS, TRASH
 from bettercompute.protocol import messages
 
 __all__: list[str] = []
+
+log = structlog.get_logger("bcd")
 
 RETENTION_MS: Final = 86_400_000
 _REMOVED_MAX: Final = 100
@@ -23,22 +27,11 @@ _REMOVED_EARLY_MAX: Final = 5
 
 async def purge_disks(cluster: Cluster, pool: messages.StoragePool, *, now_ms: int, needs_space: bool) -> list[str]:
     """Remove the oldest disks whose retention has expired, and a few more if space is short. Return their ids."""
-    # Maps each trash record's name to its disk id. The names sort by the time of deletion.
-    trash_records = await cluster.scan(TRASH, after="", limit=_REMOVED_MAX)
-    stored = await cluster.read([DISKS + disk_id for disk_id in trash_records.values()]) if trash_records else {}
-    to_remove: dict[str, messages.StorageDisk] = {}
-    for index, (trash_name, disk_id) in enumerate(trash_records.items()):
-        disk = records.parse_disk(stored[DISKS + disk_id])
-        is_due = now_ms - disk.deleted_at_ms >= RETENTION_MS or (needs_space and index < _REMOVED_EARLY_MAX)
-        # Another command may have brought the disk back since the scan. Then its trash name differs.
-        is_still_in_trash = trash_name == records.trash_name(disk)
-        # A disk without an image id has an unfinished delete command. The retry of that command finds out whether an
-        # image exists. A disk that is `removed` but still in the trash is left from an unfinished purge.
-        if is_still_in_trash and disk.image_id and (disk.removed or is_due):
-            disk.removed = True
-            to_remove[trash_name] = disk
+    to_remove, stored = await _choose_disks(cluster, pool, now_ms=now_ms, needs_space=needs_space)
     if not to_remove:
         return []
+    for disk in to_remove.values():
+        disk.removed = True
     # From this write on, no command can bring the disks back.
     changes = {DISKS + disk.disk_id: records.serialize_disk(disk) for disk in to_remove.values()}
     if not await cluster.commit(changes, expected={name: stored[name] for name in changes}):
@@ -55,3 +48,42 @@ async def purge_disks(cluster: Cluster, pool: messages.StoragePool, *, now_ms: i
     # Writing an empty text deletes a record.
     await cluster.commit(dict.fromkeys([*to_remove, *snapshot_records], ""), expected={})
     return [disk.disk_id for disk in to_remove.values()]
+
+
+async def _choose_disks(
+    cluster: Cluster, pool: messages.StoragePool, *, now_ms: int, needs_space: bool
+) -> tuple[dict[str, messages.StorageDisk], dict[str, str]]:
+    """Return the disks to remove by the names of their trash records, and the disks' records as they were read.
+
+    A disk whose data another image needs stays, and counts toward no limit, so that it holds up no other disk.
+    """
+    chosen: dict[str, messages.StorageDisk] = {}
+    stored: dict[str, str] = {}
+    after, counted = "", 0
+    # Maps each trash record's name to its disk id. The names sort by the time of deletion.
+    while counted < _REMOVED_MAX and (page := await cluster.scan(TRASH, after=after, limit=_REMOVED_MAX)):
+        stored |= await cluster.read([DISKS + disk_id for disk_id in page.values()])
+        disks = {name: records.parse_disk(stored[DISKS + disk_id]) for name, disk_id in page.items()}
+        # Another command may have brought a disk back since the scan. Then its trash name differs. A disk without an
+        # image id has an unfinished delete command. The retry of that command finds out whether an image exists.
+        images = {
+            name: records.image_of(pool, disk)
+            for name, disk in disks.items()
+            if name == records.trash_name(disk) and disk.image_id and (needs_space or _is_due(disk, now_ms=now_ms))
+        }
+        needed = await cluster.find_dependents(images.values()) if images else {}
+        for image, why in needed.items():
+            log.warning("a deleted disk stays", pool=pool.name, image=image.name, why=why)
+        for name in [name for name in disks if images.get(name) not in needed][: _REMOVED_MAX - counted]:
+            if name in images and (counted < _REMOVED_EARLY_MAX or _is_due(disks[name], now_ms=now_ms)):
+                chosen[name] = disks[name]
+            counted += 1
+        if len(page) < _REMOVED_MAX:
+            break
+        after = max(page)
+    return chosen, stored
+
+
+def _is_due(disk: messages.StorageDisk, *, now_ms: int) -> bool:
+    """Return whether a deleted disk's retention has expired, or an unfinished purge has left it in the trash."""
+    return disk.removed or now_ms - disk.deleted_at_ms >= RETENTION_MS

@@ -94,6 +94,12 @@ SELECT d.disk_id FROM unnest(:pools::text[]) AS asked (pool)
        SELECT disk_id FROM pool_disks WHERE due_at IS NOT NULL AND pool = asked.pool AND serial <> signed_serial
         ORDER BY problem = '', due_at LIMIT :at_most) d;
 
+-- name: pool_disks.oldest_deleted
+-- other: read for a person
+SELECT disk_id FROM pool_disks
+ WHERE deleted AND pool = :pool AND deleted_at < compute_now() - :age_ms::bigint * interval '1 millisecond'
+ ORDER BY deleted_at LIMIT 1;
+
 -- name: pool_disks.attachments
 -- other: read
 SELECT ceph_user, disk_id, allocation_id, node_id, address, released, sealed_key, plugged_bytes

@@ -172,3 +172,19 @@ async def test_a_record_that_is_not_understood_is_not_overwritten(text):
     agents = Agents()
     agents.state.records["guests"] = {f"disk/{DISK}": text, f"fence/{A}": text}
     assert await agents.refusal(disk(1)) == await agents.refusal(force(1)) == "record-unreadable"
+
+
+@pytest.mark.parametrize(("is_full", "removed"), [(False, range(15, 22)), (True, range(15, 20))])
+async def test_disks_that_clones_need_hold_up_no_other_and_can_be_brought_back(monkeypatch, is_full, removed):
+    ids = [f"{DISK[:-2]}{number:02d}" for number in range(25)]
+
+    async def first_fifteen(_, images):
+        return {image: "it has a clone" for image in images if image.name.removeprefix("bc-") in ids[:15]}
+
+    monkeypatch.setattr("bettercompute.daemon.storage.trash._REMOVED_MAX", 7)
+    monkeypatch.setattr("bettercompute.daemon.storage.simulated.SimulatedCluster.find_dependents", first_fifteen)
+    agents = await agents_after(*(disk(serial, disk_id=each, deleted=serial > 1) for each in ids for serial in (1, 2)))
+    agents.state.full = is_full
+    agents.pass_time(0 if is_full else DAY_S)
+    assert (await agents.run(STATUS)).removed_disk_ids == [ids[number] for number in removed]
+    assert not (await agents.run(disk(3, disk_id=ids[0]))).disk.deleted
