@@ -5,6 +5,7 @@ import pytest
 from bettercompute.daemon.instances.storage.watch import PoolWatch
 from bettercompute.daemon.storage.fences import Fences
 from bettercompute.protocol import messages
+from bettercompute.services.storage import colocation
 from bettercompute.session import liveness
 from tests.instances.hosting_site import until
 from tests.storage.failing_over import finding
@@ -48,3 +49,31 @@ async def test_a_host_with_the_only_monitor_and_failover_exclude_each_other(stor
     await storage.ask(*joining)
     assert "h1 could not be fenced" in await storage.refused("PATCH", "pools/fast", {"failover": True})
     assert not (await storage.ask("GET", "pools/fast"))["failover"]
+
+
+async def test_every_pool_of_a_host_with_failover_needs_an_agent_on_another_machine(storage, monkeypatch):
+    """The fence asks all pools of the host in turn, so a pool without an agent would stop the others' failover."""
+    addresses_of = colocation.addresses_of
+
+    async def with_s2_on_h1(queries, node_ids):
+        return await addresses_of(queries, node_ids) | {"s2": [storage.address("h1")]}
+
+    await storage.add_pool(failover=True)
+    await storage.add_pool("archive", agents=("s2",))
+    assert (await finding(storage, "pools.agents"))["level"] == "ok"
+    monkeypatch.setattr(colocation, "addresses_of", with_s2_on_h1)
+    problem = "h1 could not be fenced, because it runs every storage agent of the pool archive"
+    found = await finding(storage, "pools.agents")
+    assert (found["level"], problem in str(found)) == ("failed", True)
+    await storage.ask("PATCH", "pools/fast", {"failover": False})
+    assert (await finding(storage, "pools.agents"))["level"] == "ok"
+    assert problem in await storage.refused("PATCH", "pools/fast", {"failover": True})
+
+    await storage.ask("PATCH", "pools/archive", {"agents": ["s2", "s1"]})
+    await storage.ask("PATCH", "pools/fast", {"failover": True})
+    assert problem in await storage.refused("PATCH", "pools/archive", {"agents": ["s2"]})
+
+    await storage.ask("DELETE", "capacity/h1/pools/archive")
+    await storage.ask("PATCH", "pools/archive", {"agents": ["s2"]})
+    joining = {"pool": "archive", "address": storage.address("h1")}
+    assert problem in await storage.refused("POST", "capacity/h1/pools", joining)

@@ -14,6 +14,7 @@ from bettercompute.vms.states import State
 from bettercompute.vms.storage import volumes
 from tests.instances.backup_requests import back_up
 from tests.instances.hosting_site import GIB, until
+from tests.storage.failing_over import finding
 
 
 async def becomes(storage, name, state, **options):
@@ -476,3 +477,21 @@ async def test_a_detached_volume_goes_to_another_customer_with_its_data_and_its_
     await storage.ask("POST", f"volumes/{volume_id}/attach", {"instance": "db"})
     await becomes(storage, volume_id, "attached")
     assert b"kept" in storage.content(db, volume_id=volume_id)
+
+
+async def test_doctor_names_a_deleted_disk_that_stays_in_ceph(storage):
+    await storage.add_pool()
+    await storage.ask("POST", "customers", {"name": "acme"})
+    await storage.create("web", pool="fast", node_id="h1", owner="acme")
+    await storage.ask("DELETE", "instances/web")
+    [deleted] = await in_trash(storage)
+    assert (await finding(storage, "pools.space"))["level"] == "ok"
+    await storage.database.query("UPDATE pool_disks SET deleted_at = deleted_at - interval '27 hours'")
+    found = await finding(storage, "pools.space")
+    assert (found["level"], f"rbd children --all fast/bc-{deleted['disk_id']}" in str(found)) == ("warning", True)
+    await let_trash_be_emptied(storage)
+
+    async def is_gone():
+        return (await finding(storage, "pools.space"))["level"] == "ok"
+
+    await until(is_gone)

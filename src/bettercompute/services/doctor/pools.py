@@ -9,8 +9,9 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from bettercompute.protocol.kinds import HOUR_MS
 from bettercompute.services.doctor.finding import DoctorContext, Finding, failed, ok, warning
-from bettercompute.services.storage import agents, checks
+from bettercompute.services.storage import agents, checks, colocation
 from bettercompute.store import pool_disks, pools
 from bettercompute.text.quantities import format_size
 
@@ -20,6 +21,8 @@ _NO_POOLS: Final = "there are no storage pools"
 # The first release of each series that fixes CVE-2025-30156. Older series have none, and newer ones all have the fix.
 _FIXED: Final = ((19, 2, 6), (20, 2, 4))
 _TAKEN_PERCENT_MAX: Final = 90
+# An agent removes a deleted disk after a day.
+_DELETED_HOURS_MAX: Final = 26
 _ADD_SPACE: Final = "add OSDs, or raise the Ceph pool's quota if it has one"
 
 
@@ -48,6 +51,8 @@ async def check_agents(context: DoctorContext) -> Finding:
                 )
         if offline:
             first_warning = first_warning or warning(f"the storage agent {offline[0]} is offline", cure="start its bcd")
+    if obstacle := await colocation.find_failover_obstacle(context.database, await pools.hosts(context.database)):
+        return failed(obstacle[0], cure=obstacle[1])
     return first_warning or ok("every pool has a connected agent" if found else _NO_POOLS)
 
 
@@ -68,6 +73,15 @@ async def check_space(context: DoctorContext) -> Finding:
                 f"{format_size(taken_bytes)} of the {format_size(pool.size_bytes)} of the pool {pool.name} are taken"
             )
             return warning(problem, cure=f"if Ceph has the space, run `better-compute pools set {pool.name} --size`")
+    for pool in found:
+        age_ms = _DELETED_HOURS_MAX * HOUR_MS
+        if disk_id := await pool_disks.find_oldest_deleted(context.database, pool.name, age_ms=age_ms):
+            return warning(
+                f"disk {disk_id} of the pool {pool.name} was deleted over {_DELETED_HOURS_MAX} hours ago, and "
+                "still takes space",
+                cure=f"flatten or remove the clones that `rbd children --all {pool.ceph_pool}/bc-{disk_id}` lists; "
+                "if there are none, the storage agent's log says why the disk stays",
+            )
     return ok("every pool has free space" if found else _NO_POOLS)
 
 

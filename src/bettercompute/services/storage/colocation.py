@@ -8,13 +8,31 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from bettercompute.protocol import messages
-from bettercompute.store import inventory
+from bettercompute.store import inventory, pools
 from bettercompute.store.database import Queries
 from bettercompute.store.pools import Pool, PoolHost
 
 __all__: list[str] = []
 
 _NETWORK: Final = "network"
+
+
+async def find_failover_obstacle(queries: Queries, hosts: Sequence[PoolHost]) -> tuple[str, str] | None:
+    """Return the problem and its fix if one of these hosts is in a pool with failover, and could not be fenced.
+
+    Its pools without failover count too. A fence needs an answer from each pool in which the host has a disk, so a
+    pool that dies with the host would stop the failover in the others. It would also keep their fence from being
+    lifted, because Ceph refuses an agent at the fenced address.
+    """
+    listed = {pool.name: pool for pool in await pools.list_all(queries)}
+    memberships = [host for host in await pools.hosts(queries) if host.pool in listed]
+    with_failover = {host.node_id for host in memberships if listed[host.pool].failover}
+    node_ids = with_failover.intersection(host.node_id for host in hosts)
+    for pool in listed.values():
+        if members := [host for host in memberships if host.pool == pool.name and host.node_id in node_ids]:
+            for obstacle in (await find_unfenceable_hosts(queries, pool, members)).values():
+                return obstacle
+    return None
 
 
 async def find_unfenceable_hosts(queries: Queries, pool: Pool, hosts: Sequence[PoolHost]) -> dict[str, tuple[str, str]]:

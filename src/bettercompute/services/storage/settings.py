@@ -235,9 +235,9 @@ async def _has_keys(queries: Queries, node_id: str, name: str) -> bool:
 async def _check_failover(queries: Queries, name: str, *, node_id: str | None = None) -> None:
     """Refuse a change that leaves a pool with a host that could not be fenced."""
     hosts = await pools.hosts(queries, pool=name, node_id=node_id)
-    if (pool := await disks.find(queries, name)).failover:
-        for problem, fix in (await colocation.find_unfenceable_hosts(queries, pool, hosts)).values():
-            raise conflict(Code.HOST_UNSUITABLE, problem, fix)
+    if obstacle := await colocation.find_failover_obstacle(queries, hosts):
+        problem, fix = obstacle
+        raise conflict(Code.HOST_UNSUITABLE, problem, fix)
 
 
 def _checked_wait(wait_ms: int) -> int:
