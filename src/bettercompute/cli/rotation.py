@@ -54,6 +54,11 @@ _NEXT_STEP = {
     StageName.SWITCH: "see docs/operate/rotation.md for the steps before --stage retire",
     StageName.RETIRE: "the rotation is finished",
 }
+_ON_OTHER_SERVERS = {
+    StageName.PREPARE: "copy the files *-next.* and *-ca.pem to each other API server now",
+    StageName.SWITCH: "run this stage on each other API server too",
+    StageName.RETIRE: "run this stage on each other API server too",
+}
 
 
 def rotate_command_root(
@@ -190,8 +195,7 @@ def _rotate(
             "give it a new token (`bcd rejoin`)"
         )
     output.note(f"trust version {rotated['trust_version']} is in force; {_NEXT_STEP[stage]}")
-    if stage is not StageName.RETIRE:
-        output.note(f"copy the changed files of {folder.folder} to the other processes of the control plane")
+    output.note(f"with several servers, {_ON_OTHER_SERVERS[stage]}; docs/operate/rotation.md has each role's steps")
 
 
 def run_stage(

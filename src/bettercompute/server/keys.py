@@ -300,7 +300,7 @@ def worker_signing(folder: KeyFolder, *, world: World) -> Signing:
 
 def _worker_signers(folder: KeyFolder, *, now_ms: int) -> dict[str, tuple[IntentSigner, int]]:
     """Return a signer and the time at which its chain expires, by the SHA-256 of each command root."""
-    signers = {}
+    signers: dict[str, tuple[IntentSigner, int]] = {}
     problem = "the worker key cannot sign: the command root beside it has not issued its certificate"
     for worker in authorities(folder, keyfiles.WORKER):
         for root in held_certificates(folder, keyfiles.COMMAND_ROOT):
@@ -312,7 +312,10 @@ def _worker_signers(folder: KeyFolder, *, now_ms: int) -> dict[str, tuple[Intent
                 kind = expiry.COMMAND_ROOT if certificates.not_after_ms(root) < now_ms else expiry.WORKER
                 problem = f"{refused.message}; if this host's clock is right, {kind.fix}"
             else:
-                signers[signer.root_sha256] = signer, min(map(certificates.not_after_ms, (worker.certificate, root)))
+                until_ms = min(map(certificates.not_after_ms, (worker.certificate, root)))
+                # A copied folder can keep worker-next.pem beside the same key's renewed certificate.
+                if until_ms >= signers.get(signer.root_sha256, (None, 0))[1]:
+                    signers[signer.root_sha256] = signer, until_ms
     if not signers:
         raise refuse(Reason.INVALID_CONFIG, problem)
     return signers

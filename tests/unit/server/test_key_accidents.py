@@ -4,17 +4,23 @@ The server works or doctor names the file, and no stage of the command takes a k
 """
 
 import contextlib
+import re
+import shutil
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from bettercompute.cli.rotation import StageName, run_stage
 from bettercompute.errors import BetterComputeError, Refused
-from bettercompute.pki import keyfiles, rotation
+from bettercompute.pki import certificates, keyfiles, rotation
 from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.pki.rotation import Dependents, KeyStage, Purpose
+from bettercompute.server.certificate_renewal import renew
 from bettercompute.server.host_checks import make_unusable_key_finder
 from bettercompute.server.key_validation import KeyRequirements, find_faulty_files
-from bettercompute.server.keys import worker_signing
+from bettercompute.server.keys import _worker_signers, worker_signing
 from bettercompute.services import rotation_files
 from bettercompute.services.keys import load_service_keys
 from bettercompute.services.pki_setup import initialise, issue_gateway
@@ -196,3 +202,47 @@ def test_prepare_replaces_both_join_keys_if_one_is_lost(tmp_path):
     site.reset(folder=PREPARED, database=PREPARED, changes={"join-encryption-next.key": None})
     site.run("prepare", "switch")
     assert (site.works(), site.doctor(site.keys)) == (True, [])
+
+
+def copy_files(source, target, *patterns):
+    for pattern in patterns:
+        for path in source.folder.glob(pattern):
+            shutil.copy(path, target.folder)
+
+
+def files_to_copy(role):
+    """Return the patterns in a role's row of the manual."""
+    page = (Path(__file__).parents[3] / "docs/operate/rotation.md").read_text()
+    return re.search(rf"\| server with {role} \| Copy `(.+?)` and `(.+?)`", page).groups()
+
+
+def test_other_servers_keep_their_keys_through_two_rotations_by_the_manual(site, tmp_path):
+    other, worker = KeyFolder(shutil.copytree(site.folder.folder, tmp_path / "other")), KeyFolder(tmp_path / "worker")
+    worker.folder.mkdir(mode=0o700)
+    copy_files(site.folder, worker, "worker.*", "command-root.pem")
+    for stage in (*StageName, *StageName):
+        site.run(stage)
+        copy_files(site.folder, worker, *files_to_copy("only a worker"))
+        if stage is StageName.PREPARE:
+            copy_files(site.folder, other, *files_to_copy("the API"))
+        else:
+            run_stage(site, other, site.purpose, stage)
+        load_service_keys(other).in_use(site.keys)
+        for folder in (other, worker):
+            worker_signing(folder, world=WORLD).held(rotation.trusted(site.keys, Purpose.COMMAND_ROOT)[0].key_sha256)
+        assert files_in(other) == files_in(site.folder)
+    renewed = renew(other, world=WORLD, force=True)
+    assert {"gateway", "worker"} <= renewed.keys()
+    assert not [outcome for outcome in renewed.values() if isinstance(outcome, Refused)]
+
+
+def test_a_worker_signs_with_its_renewed_certificate_although_a_rotation_has_left_the_old_one(tmp_path):
+    folder = KeyFolder(tmp_path / "pki")
+    initialise(folder, world=WORLD)
+    for extension in ("key", "pem"):
+        shutil.copy(folder.path(f"worker.{extension}"), folder.path(f"worker-next.{extension}"))
+    later_ms = WORLD.clock.now_ms() + 300 * 86_400_000
+    later = replace(WORLD, clock=SimpleNamespace(now_ms=lambda: later_ms))
+    renewed = renew(folder, world=later, force=True)["worker"]
+    [(_, until_ms)] = _worker_signers(folder, now_ms=later_ms).values()
+    assert until_ms == certificates.not_after_ms(renewed) > certificates.not_after_ms(folder.certificate("worker-next"))
