@@ -60,6 +60,7 @@ DISABLED: Final = "disabled"
 LOCKED: Final = "locked"
 NOT_CONNECTED: Final = "not-connected"
 UPGRADE_ONLY: Final = "upgrade-only"
+REBOOTING: Final = "rebooting"
 NOT_REPORTED: Final = "not-reported"
 OTHER_SITE: Final = "other-site"
 LABEL: Final = "label"
@@ -88,6 +89,7 @@ SPREAD_GROUP: Final = "spread-group"
 # What to do if no host is even considered. For the other reasons, the refusal's numbers say what would fit.
 _FIXES: Final = {
     DISABLED: "`better-compute capacity enable NODE` lets a node host instances",
+    REBOOTING: "try again when a rollout has finished with the host",
     NOT_REPORTED: "a host reports its capacity within seconds, unless it is closed or waits for approvers",
     RUNTIME: "install libvirt and a current bcd on a host, or ask for another runtime",
     CPU_LEVEL: "choose another image, add a newer host, or raise the model with `better-compute capacity cpu-model`",
@@ -637,6 +639,8 @@ def why_unavailable(host: Host) -> str:
         return NOT_CONNECTED
     if host.upgrade_only:
         return UPGRADE_ONLY
+    if host.rebooting_rollout_id:
+        return REBOOTING
     return ""
 
 

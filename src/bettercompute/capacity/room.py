@@ -199,6 +199,8 @@ class Host:
 
     drops_packets: bool = False
     """It has the condition `ForwardingBlocked`."""
+    rebooting_rollout_id: str | None = None
+    """The rollout that has sent a command to its machine, and may reboot it at any moment."""
 
     ram_bytes: int = field(init=False)
     """The memory that it would sell at a ratio of 1."""

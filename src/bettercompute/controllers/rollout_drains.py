@@ -11,10 +11,11 @@ from bettercompute.rollouts.draining import Phase
 from bettercompute.rollouts.pace import RolloutState
 from bettercompute.rollouts.windows import earliest_start, parse_window
 from bettercompute.rollouts.workflows import WorkflowType, next_step
+from bettercompute.services import occupancy
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.workflow_types import WORK
 from bettercompute.services.workflow_types.drain import Turn
-from bettercompute.store import capacity, rollout_watch, rollouts
+from bettercompute.store import rollout_watch, rollouts
 from bettercompute.store.database import Transaction
 from bettercompute.store.rollouts import StoredRollout
 
@@ -24,7 +25,7 @@ __all__ = ["take_steps"]
 async def take_steps(context: ServiceContext, transaction: Transaction, rollout: StoredRollout, clocks: Clocks) -> bool:
     """Advance each running node of a locked rollout. Return whether any has changed."""
     nodes = await rollouts.running(transaction, rollout_id=rollout.rollout_id, overdue_after_ms=0)
-    await capacity.lock(transaction, node_ids=[node.subject for node in nodes])
+    await occupancy.lock_disturbed_hosts(transaction, [node.subject for node in nodes])
     turns = [Turn(context, rollout, node) for node in nodes]
     why_over_limit = await _why_over_limit(transaction, rollout, running=len(turns))
     has_changed = False

@@ -55,6 +55,7 @@ from bettercompute.rollouts.workflows import (
     WorkflowType,
     next_step,
 )
+from bettercompute.services import occupancy
 from bettercompute.services import rollouts as services
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.storage import reboots
@@ -339,6 +340,8 @@ class RolloutController:
                     await rollouts.choose_canaries(transaction, rollout_id=rollout.rollout_id, workflow_ids=canary_ids)
                 candidates = ready[: progress.canaries_ready] if canaries_only else ready
                 slots = min(count, _starts_max(rollout))
+                if reboots.may_reboot(rollout) or rollout.skip_occupied:  # a host's lock comes before a pool's
+                    await occupancy.lock_disturbed_hosts(transaction, [node.subject for node in candidates])
                 nodes = await self._spared_by_ceph(transaction, rollout, candidates, slots=slots)
                 if not nodes:
                     return False

@@ -12,8 +12,9 @@ from dataclasses import replace
 
 from bettercompute.capacity.occupancy import Occupancy, Sold
 from bettercompute.protocol.kinds import KINDS
+from bettercompute.store import capacity
 from bettercompute.store import machines as stored_machines
-from bettercompute.store.database import Queries
+from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.machines import MachineState, MachineSummary
 from bettercompute.store.occupancy import hosts_beside, of_nodes, subjects_of_batch
 
@@ -30,6 +31,15 @@ async def disturbed_through(queries: Queries, node_ids: Sequence[str]) -> dict[s
         if shared := tuple((host_id, occupied[host_id]) for host_id in host_ids if host_id in occupied):
             found[node_id] = replace(found.get(node_id, Occupancy()), shares_machine=True, hosts_beside=shared)
     return found
+
+
+async def lock_disturbed_hosts(transaction: Transaction, node_ids: Sequence[str]) -> None:
+    """Lock these nodes' capacity, and that of the hosts on their machines, before a rollout looks at their occupancy.
+
+    Placement takes the same lock. So either the rollout sees a new VM, or placement sees `Host.rebooting_rollout_id`.
+    """
+    beside = await hosts_beside(transaction, node_ids)
+    await capacity.lock(transaction, node_ids=sorted(set(node_ids).union(*beside.values())))
 
 
 async def of_machines(queries: Queries, machines: Sequence[MachineSummary]) -> dict[str, Occupancy]:

@@ -405,6 +405,7 @@ def _host(row: Row) -> Host:
         sold=Amounts(row["vcpus"], row["memory_bytes"], row["disk_bytes"]),
         incoming_bytes=row["incoming_bytes"],
         is_draining=row["is_draining"],
+        rebooting_rollout_id=row["rebooting_rollout_id"],
         cpu_model=row["cpu_model"] or "",
         is_lost=row["is_lost"],
         drops_packets=row["drops_packets"],

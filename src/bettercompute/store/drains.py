@@ -109,12 +109,6 @@ async def is_disabled_by_rollout(queries: Queries, node_id: str) -> bool:
     return await queries.fetch_one("drains.disabled_by_rollout", node_id=node_id) is not None
 
 
-async def find_in_maintenance(queries: Queries, node_ids: Collection[str]) -> tuple[str, str] | None:
-    """Return one of these hosts that is between a rollout's command and its return, and that rollout's id."""
-    row = await queries.fetch_one("drains.in_maintenance", node_ids=list(node_ids))
-    return None if row is None else (row["subject"], row["rollout_id"])
-
-
 async def has_turn(queries: Queries, node_ids: Collection[str], *, rollout_id: str) -> bool:
     """Return whether a rollout covers one of these hosts."""
     return await queries.fetch_one("drains.has_turn", rollout_id=rollout_id, node_ids=list(node_ids)) is not None

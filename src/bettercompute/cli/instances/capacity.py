@@ -41,6 +41,7 @@ _EXPLANATIONS: Final = {
     "disabled": "`better-compute capacity enable` lets it take instances and bookings",
     "lost": "it was declared destroyed: repair what `instances list` and `bookings list` show for it, and forget it",
     "not-connected": "its bcd is offline",
+    "rebooting": "a rollout has sent a command to its machine, and has not finished with it",
     "not-reported": "it has not reported its capacity yet; `better-compute doctor` says if something blocks it",
     "runtime": "its bcd has no runtime: install libvirt there and restart bcd, or upgrade bcd",
     "unfit": "it lacks something that every guest needs",

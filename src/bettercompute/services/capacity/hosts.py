@@ -19,7 +19,7 @@ from bettercompute.services import occupancy, spec_decisions
 from bettercompute.services.capacity import room
 from bettercompute.services.commands.targets import Targets, choose_by_role
 from bettercompute.services.context import ServiceContext
-from bettercompute.store import audit, capacity, drains, pool_disks
+from bettercompute.store import audit, capacity, pool_disks
 from bettercompute.store.database import Queries, Transaction
 
 __all__ = [
@@ -86,7 +86,7 @@ async def enable(
     """
     changed = {}
     found = await register_and_lock_hosts(context, transaction, node_ids)
-    await _refuse_in_maintenance(transaction, [host.node_id for host in found if not host.enabled])
+    _refuse_rebooting(found)
     for host in found:
         wanted = Terms(**{**host.terms._asdict(), **terms})
         check_terms(host, replace(host, terms=wanted))
@@ -99,15 +99,16 @@ async def enable(
     return await spec_decisions.allow_instances(context, transaction, node_ids, asked_by=asked_by)
 
 
-async def _refuse_in_maintenance(transaction: Transaction, node_ids: Sequence[str]) -> None:
-    """Refuse to enable a host that a rollout may be about to reboot. It is empty, so the next VMs would go there."""
-    if found := await drains.find_in_maintenance(transaction, node_ids):
-        node_id, rollout_id = found
-        raise refuse(
-            Reason.CONFLICT,
-            f"a rollout has sent its command to {node_id}, which may still reboot: leave that host out, or wait until "
-            f"`better-compute rollouts nodes {rollout_id}` shows that its turn has ended",
-        )
+def _refuse_rebooting(hosts: Sequence[Host]) -> None:
+    """Refuse to enable a host that a rollout may be about to reboot, because it may not come back fit for VMs."""
+    for host in hosts:
+        if host.rebooting_rollout_id and not host.enabled:
+            raise refuse(
+                Reason.CONFLICT,
+                f"a rollout has sent its command to the machine of {host.node_id}, which may still reboot: leave that "
+                f"host out, or wait until `better-compute rollouts nodes {host.rebooting_rollout_id}` shows that its "
+                "turn has ended",
+            )
 
 
 async def disable(context: ServiceContext, transaction: Transaction, node_ids: Sequence[str], *, asked_by: str) -> None:

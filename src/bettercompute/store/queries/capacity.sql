@@ -129,6 +129,30 @@ SELECT ARRAY (SELECT node_id FROM capacity ORDER BY node_id) AS hosts,
 
 -- name: capacity.hosts
 -- other: read; no sum is stored, so none can drift
+-- `turns` are the nodes that have a rollout's command, and must get no VM until their turn ends. One that is no host
+-- stands for its whole machine, as in `occupancy.shared_machines`. The controller locks the hosts before it sends.
+WITH turns AS MATERIALIZED (
+  SELECT w.subject AS node_id, r.rollout_id
+    FROM rollouts r CROSS JOIN LATERAL (
+         SELECT subject, data FROM workflows WHERE rollout_id = r.rollout_id AND state = 'running' OFFSET 0) w
+   WHERE r.ended_at IS NULL AND (r.kind = 'node.reboot' OR r.type = 'drain' OR r.skip_occupied)
+     AND NOT w.data @> '{"phase": "draining"}'
+), boots AS (
+  SELECT boot.id, s.may_reboot, min(turns.rollout_id) AS rollout_id
+    FROM turns CROSS JOIN LATERAL (
+         SELECT boot_id, recent_boots, 'reboot' = ANY (capabilities) AS may_reboot
+           FROM node_sessions JOIN nodes USING (node_id)
+          WHERE node_id = turns.node_id AND NOT tenant_controlled
+            AND NOT EXISTS (SELECT FROM capacity WHERE node_id = turns.node_id AND room IS NOT NULL) OFFSET 0) s
+   CROSS JOIN LATERAL (
+         SELECT s.boot_id UNION SELECT earlier ->> 'boot_id' FROM jsonb_array_elements(s.recent_boots) earlier) boot (id)
+   GROUP BY 1, 2
+), rebooting AS (
+  SELECT node_id, rollout_id FROM turns
+   UNION ALL
+  SELECT beside.node_id, boots.rollout_id FROM boots CROSS JOIN LATERAL (
+         SELECT node_id FROM node_sessions
+          WHERE boot_id = boots.id AND (boots.may_reboot OR 'reboot' = ANY (capabilities)) OFFSET 0) beside)
 SELECT n.node_id, c.enabled, c.vcpu_factor, c.keep_memory_bytes, c.keep_disk_bytes, c.disk_factor, c.memory_factor, c.room,
        CASE WHEN n.state <> 'connected' THEN to_ms(n.state_changed_at) END AS away_since_ms,
        -- A restored database shows its old sessions as open until the liveness controller has closed them. Their
@@ -146,6 +170,7 @@ SELECT n.node_id, c.enabled, c.vcpu_factor, c.keep_memory_bytes, c.keep_disk_byt
        sold.allocations, sold.vcpus, sold.memory_bytes, sold.disk_bytes, sold.incoming_bytes, c.lacking_devices,
        nullif(c.disabled_gpus, '{}')::text AS disabled_gpus,
        c.drain_since IS NOT NULL AS is_draining, c.cpu_model,
+       (SELECT jsonb_object_agg(node_id, rollout_id) FROM rebooting) ->> n.node_id AS rebooting_rollout_id,
        EXISTS (SELECT FROM node_conditions k
                 WHERE k.node_id = n.node_id AND k.type = 'ForwardingBlocked' AND k.status = 'true') AS drops_packets,
        c.lost_after_ms IS NOT NULL

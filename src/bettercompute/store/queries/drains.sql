@@ -46,12 +46,6 @@ SELECT workflow_id FROM workflows
 -- other: read
 SELECT node_id FROM capacity WHERE node_id = :node_id AND disabled_by_rollout;
 
--- name: drains.in_maintenance
--- other: read under the hosts' locks; one host whose rollout has sent the command, and has yet to see the host return
-SELECT subject, rollout_id FROM workflows
- WHERE subject = ANY (:node_ids::text[]) AND state = 'running' AND type = 'drain' AND data ->> 'phase' <> 'draining'
- ORDER BY subject LIMIT 1;
-
 -- name: drains.has_turn
 -- other: read; one of these hosts that the rollout covers
 SELECT subject FROM workflows WHERE rollout_id = :rollout_id AND subject = ANY (:node_ids::text[]) LIMIT 1;
