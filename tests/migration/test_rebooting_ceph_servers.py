@@ -25,7 +25,7 @@ async def patching(shop, hosts):
     return Patching(shop, hosts)
 
 
-async def report(shop, degradation="", *, age_s=0, servers=("192.0.2.1", "192.0.2.2")):
+async def report(shop, degradation="", *, age_s=0, servers=("192.0.2.1", "192.0.2.2"), osds=(0, 0)):
     async with shop.database.transaction() as transaction:
         await pool_health.put(
             transaction,
@@ -33,6 +33,7 @@ async def report(shop, degradation="", *, age_s=0, servers=("192.0.2.1", "192.0.
             server_addresses=servers,
             degradation=degradation,
             asked_at_ms=shop.now_ms - 1000 * age_s,
+            up_osd_addresses=["192.0.2.1"] * osds[0] + ["192.0.2.2"] * osds[1],
         )
     await shop.database.query("UPDATE pools SET problem = '', due_at = compute_now() + interval '5 minutes'")
 
@@ -179,3 +180,36 @@ async def test_a_pool_that_lacks_space_for_a_recovery_holds_its_servers(shop, pa
     await shop.ask("POST", f"{patching.path}/resume", {"ignore_ceph": True})
     await patching.work()
     assert await patching.sent() == ["h1"]
+
+
+@pytest.mark.parametrize("way_out", ["repair", "ignore", "new rollout"])
+async def test_a_server_that_returns_with_fewer_osds_holds_the_next(shop, patching, way_out):
+    await report(shop, osds=(3, 3))
+    await patching.begin(drain=False)
+    await patching.end_command(passes_check=False)
+    await patching.work(after_s=61)
+    await report(shop, osds=(2, 4))
+    await patching.work()
+    assert (await patching.node("h2")).endswith("192.0.2.1 had 3 OSDs up before its reboot, and now has 2")
+    if way_out == "repair":
+        await report(shop, osds=(3, 2))  # the other server has not lost its disk by a reboot
+    elif way_out == "ignore":
+        await shop.ask("POST", f"{patching.path}/resume", {"ignore_ceph": True})
+    else:
+        await shop.ask("POST", f"{patching.path}/cancel")
+        await patching.work()
+        await patching.begin(["h2"], drain=False)
+    await patching.work()
+    assert await patching.sent() == ["h2"]
+
+
+async def test_lost_osds_also_hold_a_drain_and_a_second_rollout(shop, hosts, patching):
+    await report(shop, osds=(3, 3))
+    await patching.begin()
+    await patching.finish_move("h1", "h2")
+    await patching.end_command()
+    await patching.work(after_s=61)
+    await report(shop, osds=(1, 3))
+    second = Patching(shop, hosts)
+    await second.begin(["h2"], drain=False)
+    assert ["now has 1" in await rollout.node("h2") for rollout in (patching, second)] == [True, True]

@@ -98,3 +98,21 @@ async def test_an_agent_of_0_5_0_holds_no_rollout_but_cannot_vouch_for_known_ser
     storage.ceph.state.degradation = ""
     monkeypatch.setattr(SimulatedCluster, "describe", describe)
     assert await says(storage, path, "succeeded") == 1
+
+
+@pytest.mark.long
+async def test_the_next_server_waits_for_an_osd_that_a_reboot_has_killed(storage, monkeypatch):
+    describe = SimulatedCluster.describe
+
+    async def one_osd_less_after_a_reboot(cluster):
+        pool = await describe(cluster)
+        has_rebooted = await storage.database.query("SELECT FROM commands WHERE kind = 'node.reboot'")
+        return replace(pool, up_osd_addresses=pool.up_osd_addresses[1:]) if has_rebooted else pool
+
+    monkeypatch.setattr(SimulatedCluster, "describe", one_osd_less_after_a_reboot)
+    storage.ceph.state.osd_addresses += ["192.0.2.1", "192.0.2.1", "192.0.2.2"]
+    await storage.add_pool()
+    path = await begin(storage, "h1", "h2")
+    assert await says(storage, path, "192.0.2.1 had 2 OSDs up before its reboot, and now has 1") == 1
+    monkeypatch.setattr(SimulatedCluster, "describe", describe)
+    assert await says(storage, path, "succeeded") == 2

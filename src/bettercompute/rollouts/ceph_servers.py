@@ -5,6 +5,7 @@ If two servers are down, or one while the other's data is still being recovered,
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -37,6 +38,10 @@ class PoolHealth:
     """Some rollout has sent a server its command, and that server's turn has not ended."""
     rebooted_at_ms: int
     """When the last such turn ended."""
+    up_osd_addresses: Sequence[str]
+    """An IP address appears once for each OSD that is up there."""
+    rebooted_osd_addresses: Sequence[str]
+    """The same for the server of the last turn, from before its reboot. Empty once its rollout has ended."""
 
     @property
     def has_only_old_agents(self) -> bool:
@@ -74,4 +79,13 @@ def why_wait(pool: PoolHealth, *, ignores_health: bool, now_ms: int) -> str:
     # Without space, Ceph cannot restore the replicas of a server that does not come back.
     if not pool.degradation and pool.fullness in {"nearfull", "full"}:
         return f"Ceph reports it as {pool.fullness}"
-    return pool.degradation
+    return pool.degradation or _describe_lost_osds(pool)
+
+
+def _describe_lost_osds(pool: PoolHealth) -> str:
+    """Say so if the last reboot has cost OSDs. Ceph recovers without them, but each further reboot may cost more."""
+    up = Counter(pool.up_osd_addresses)
+    for address, count_before in Counter(pool.rebooted_osd_addresses).items():
+        if up[address] < count_before:
+            return f"the server at {address} had {count_before} OSDs up before its reboot, and now has {up[address]}"
+    return ""

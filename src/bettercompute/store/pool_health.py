@@ -27,7 +27,13 @@ async def try_lock(transaction: Transaction, name: str) -> PoolHealth | None:
 
 
 async def put(
-    transaction: Transaction, name: str, *, server_addresses: Sequence[str], degradation: str, asked_at_ms: int
+    transaction: Transaction,
+    name: str,
+    *,
+    server_addresses: Sequence[str],
+    degradation: str,
+    asked_at_ms: int,
+    up_osd_addresses: Sequence[str] = (),
 ) -> None:
     """Store what an agent has signed about a locked pool. Without `server_addresses`, the known ones stay."""
     await transaction.execute(
@@ -36,12 +42,15 @@ async def put(
         server_addresses=list(map(printable, server_addresses)) or None,
         degradation=printable(degradation[:MAX_SENTENCE_CHARS]),
         asked_at_ms=asked_at_ms,
+        up_osd_addresses=list(map(printable, up_osd_addresses)),
     )
 
 
-async def set_rebooting(transaction: Transaction, name: str, *, workflow_id: str) -> None:
-    """Record the workflow that now reboots a server of a locked pool."""
-    await transaction.execute("pool_health.set_rebooting", name=name, workflow_id=workflow_id)
+async def set_rebooting(transaction: Transaction, name: str, *, workflow_id: str, addresses: Sequence[str]) -> None:
+    """Record the workflow that now reboots a server of a locked pool, and the OSDs that are up at its addresses."""
+    await transaction.execute(
+        "pool_health.set_rebooting", name=name, workflow_id=workflow_id, addresses=list(addresses)
+    )
 
 
 async def request_status(transaction: Transaction, name: str) -> None:

@@ -115,6 +115,7 @@ class StorageAgent:
             fullness=pool.fullness,
             server_addresses=sorted(pool.server_addresses),
             degradation=pool.degradation,
+            up_osd_addresses=pool.up_osd_addresses,
             fences=await fences.list_and_reapply_fences(cluster),
         )
         # `seal_to` is the public key that encrypts the probes' keys. Without it, the probes stay as they are.

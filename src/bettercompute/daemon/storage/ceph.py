@@ -71,6 +71,7 @@ class CephCluster:
             own_addresses=answers.parse_addresses(reply["own"]),
             server_addresses=health.server_addresses(reply),
             degradation=health.describe_degradation(reply, pools.values()),
+            up_osd_addresses=health.up_osd_addresses(reply),
         )
 
     async def check(self) -> list[messages.HostCheck]:

@@ -58,6 +58,7 @@ class PoolDescription:
     """The IP addresses from which the agent reaches Ceph."""
     server_addresses: frozenset[str]
     degradation: str
+    up_osd_addresses: tuple[str, ...] = ()
 
 
 class Cluster(Protocol):

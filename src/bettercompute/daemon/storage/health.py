@@ -22,6 +22,11 @@ def server_addresses(reply: Mapping[str, Any]) -> frozenset[str]:
     return _addresses_of((*reply["mon dump"]["mons"], *reply["osd dump"]["osds"]))
 
 
+def up_osd_addresses(reply: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the IP addresses of the OSDs that are up, each once for every such OSD."""
+    return tuple(sorted(address for osd in reply["osd dump"]["osds"] if osd["up"] for address in _addresses_of([osd])))
+
+
 def describe_degradation(reply: Mapping[str, Any], pools: Collection[Mapping[str, Any]]) -> str:
     """Return why I/O may hang if one more server stops. Empty: the cluster has its full redundancy.
 

@@ -52,6 +52,7 @@ class SimulatedCluster:
                 own_addresses=frozenset({_MONITOR}),
                 server_addresses=frozenset({_MONITOR, *state.osd_addresses}),
                 degradation=state.degradation,
+                up_osd_addresses=tuple(state.osd_addresses),
             )
 
     async def check(self) -> list[messages.HostCheck]:

@@ -1690,6 +1690,7 @@ COMMENTS = {
     'bettercompute.agent.v1.StorageStatusResult.makes_probes': 'False: the agent is too old to make probes, or has failed to.',
     'bettercompute.agent.v1.StorageStatusResult.server_addresses': "The IP addresses of the cluster's monitors and OSDs. Empty: the agent is too old to report these or `degradation`.",
     'bettercompute.agent.v1.StorageStatusResult.degradation': 'Why I/O may hang if one more of those servers stops. Empty: the cluster has its full redundancy.',
+    'bettercompute.agent.v1.StorageStatusResult.up_osd_addresses': 'The IP addresses of the OSDs that are up. An address appears once for each such OSD.',
     'bettercompute.agent.v1.StorageCheckPayload': "Payload of `storage.check`: reach a pool, and try what a host's key can do, on throwaway images.",
     'bettercompute.agent.v1.StorageCheckPayload.pool': 'Which.',
     'bettercompute.agent.v1.StorageCheckResult': 'Result of `storage.check`. The command succeeds also if checks fail.',

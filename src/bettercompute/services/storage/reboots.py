@@ -39,7 +39,11 @@ async def hold_back(
     if not may_reboot(rollout) or not (listed := await pool_health.list_all(transaction)):
         return {}
     offline = [node.subject for node in await rollout_watch.offline(transaction, rollout)]
-    served = await _served_pools(transaction, rollout, listed, [*offline, *(node.subject for node in nodes)])
+    addresses = await _addresses_of(transaction, [*offline, *(node.subject for node in nodes)])
+    served = {
+        node_id: [pool for pool in listed if ceph_servers.may_serve(pool, own, ignores_health=rollout.ignores_ceph)]
+        for node_id, own in addresses.items()
+    }
     # This needs no status, so it also protects a rollout that ignores Ceph's health.
     why_by_pool = {
         pool.name: f"its Ceph server {node_id} has disconnected after its reboot"
@@ -57,25 +61,22 @@ async def hold_back(
         for pool in served[node.subject]:
             why_by_pool[pool.name] = "another of its Ceph servers goes first"
             if reboots_now:
-                await pool_health.set_rebooting(transaction, pool.name, workflow_id=node.workflow_id)
+                await pool_health.set_rebooting(
+                    transaction, pool.name, workflow_id=node.workflow_id, addresses=addresses[node.subject]
+                )
         slots -= 1
         if not slots:
             break
     return held
 
 
-async def _served_pools(
-    transaction: Transaction, rollout: StoredRollout, listed: Sequence[PoolHealth], node_ids: Sequence[str]
-) -> dict[str, list[PoolHealth]]:
-    """Return for each node the pools of which it may be a Ceph server."""
+async def _addresses_of(transaction: Transaction, node_ids: Sequence[str]) -> dict[str, list[str]]:
+    """Return for each node the IP addresses at which it may run a monitor or an OSD."""
     addresses = await colocation.addresses_of(transaction, node_ids)
     for host in await pools.hosts(transaction):
         if host.node_id in addresses:
             addresses[host.node_id].append(host.address)
-    return {
-        node_id: [pool for pool in listed if ceph_servers.may_serve(pool, own, ignores_health=rollout.ignores_ceph)]
-        for node_id, own in addresses.items()
-    }
+    return addresses
 
 
 async def _why_wait(transaction: Transaction, rollout: StoredRollout, unlocked: PoolHealth) -> str:

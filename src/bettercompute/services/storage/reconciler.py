@@ -159,6 +159,7 @@ async def _record_health(
         server_addresses=status.server_addresses,
         degradation=status.degradation if status.server_addresses else too_old,
         asked_at_ms=outcome.asked_at_ms,
+        up_osd_addresses=status.up_osd_addresses,
     )
 
 

@@ -1,9 +1,12 @@
 -- The health of each pool's Ceph cluster, and the reboot of its servers.
 
 -- name: pool_health.get
--- other: read; one pool, or all. A workflow that is retried waits or drains again, and has no end
+-- other: read; one pool, or all. A workflow that is retried waits or drains again, and has no end.
+-- OSDs that an ended rollout has lost hold no later one
 SELECT p.name, p.monitors, p.server_addresses, p.degradation, coalesce(to_ms(p.degradation_at), 0) AS asked_at_ms,
-       p.problem, p.fullness,
+       p.problem, p.fullness, p.up_osd_addresses,
+       CASE WHEN (SELECT ended_at IS NULL FROM rollouts WHERE rollout_id = w.rollout_id)
+            THEN p.rebooted_osd_addresses ELSE '{}' END AS rebooted_osd_addresses,
        coalesce(w.state = 'running' AND NOT w.data @> '{"phase": "draining"}', false) AS is_rebooting,
        coalesce(to_ms(coalesce(w.ended_at, w.started_at)), 0) AS rebooted_at_ms
   FROM pools p LEFT JOIN LATERAL (SELECT * FROM workflows WHERE workflow_id = p.reboot_workflow_id LIMIT 1) w ON true
@@ -17,12 +20,16 @@ SELECT name FROM pools WHERE name = :name FOR NO KEY UPDATE SKIP LOCKED;
 -- other: under the pool's lock, from a result whose signature was verified
 UPDATE pools
    SET server_addresses = coalesce(:server_addresses::text[], server_addresses), degradation = :degradation,
-       degradation_at = at_ms(:asked_at_ms::bigint)
+       degradation_at = at_ms(:asked_at_ms::bigint), up_osd_addresses = :up_osd_addresses::text[]
  WHERE name = :name;
 
 -- name: pool_health.set_rebooting
 -- other: under the pool's lock
-UPDATE pools SET reboot_workflow_id = :workflow_id WHERE name = :name;
+UPDATE pools
+   SET reboot_workflow_id = :workflow_id,
+       rebooted_osd_addresses = ARRAY (
+         SELECT address FROM unnest(up_osd_addresses) address WHERE address = ANY (:addresses::text[]))
+ WHERE name = :name;
 
 -- name: pool_health.request_status
 -- other: does not wait for the pool's lock, because the rollout's next step asks again

@@ -68,3 +68,8 @@ def test_only_services_that_are_known_to_live_hold_a_fence_back():
 )
 def test_a_server_that_has_lost_all_its_osds_counts_after_the_recovery_too(osds, problem):
     assert health.describe_degradation(reply() | {"osd dump": {"osds": osds}}, []) == problem
+
+
+def test_each_osd_that_is_up_counts_for_its_address():
+    osds = [osd_at(HOST, 1, 1), osd_at(HOST, 1, 0), osd_at(HOST, 0, 0, "autoout"), osd_at("192.0.2.11", 1, 1)]
+    assert health.up_osd_addresses({"osd dump": {"osds": osds}}) == (HOST, HOST, "192.0.2.11")

@@ -2715,6 +2715,7 @@ class StorageStatusResult(_message.Message):
     MAKES_PROBES_FIELD_NUMBER: _builtins.int
     SERVER_ADDRESSES_FIELD_NUMBER: _builtins.int
     DEGRADATION_FIELD_NUMBER: _builtins.int
+    UP_OSD_ADDRESSES_FIELD_NUMBER: _builtins.int
     fsid: _builtins.str
     """The id of the cluster."""
     ceph_version: _builtins.str
@@ -2757,6 +2758,10 @@ class StorageStatusResult(_message.Message):
     def server_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The IP addresses of the cluster's monitors and OSDs. Empty: the agent is too old to report these or `degradation`."""
 
+    @_builtins.property
+    def up_osd_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The IP addresses of the OSDs that are up. An address appears once for each such OSD."""
+
     def __init__(
         self,
         *,
@@ -2775,10 +2780,11 @@ class StorageStatusResult(_message.Message):
         makes_probes: _builtins.bool = ...,
         server_addresses: _abc.Iterable[_builtins.str] | None = ...,
         degradation: _builtins.str = ...,
+        up_osd_addresses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["available_bytes", b"available_bytes", "ceph_version", b"ceph_version", "degradation", b"degradation", "disks", b"disks", "fences", b"fences", "fsid", b"fsid", "fullness", b"fullness", "has_more", b"has_more", "makes_probes", b"makes_probes", "monitors", b"monitors", "osds", b"osds", "probes", b"probes", "removed_disk_ids", b"removed_disk_ids", "server_addresses", b"server_addresses", "used_bytes", b"used_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["available_bytes", b"available_bytes", "ceph_version", b"ceph_version", "degradation", b"degradation", "disks", b"disks", "fences", b"fences", "fsid", b"fsid", "fullness", b"fullness", "has_more", b"has_more", "makes_probes", b"makes_probes", "monitors", b"monitors", "osds", b"osds", "probes", b"probes", "removed_disk_ids", b"removed_disk_ids", "server_addresses", b"server_addresses", "up_osd_addresses", b"up_osd_addresses", "used_bytes", b"used_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
