@@ -74,6 +74,7 @@ function rolloutView(rollout) {
         ? guardedButton("Pause", { needs: "operator" }, pause)
         : (isOpen || run.state === "failed" && !command) &&
           guardedButton("Resume…", right, () => resumeDialog(rollout)),
+      run.state === "running" && waitsForCeph(rollout) && ignoreCephButton(run.id, right),
       isOpen && cancelButton(path, "No more nodes start, and it cannot be resumed. Running commands continue."),
       againButtons(run, command),
     ),
@@ -279,6 +280,27 @@ const cancelButton = (path, effect) =>
       button: "Cancel the run",
       content: () => h("p", null, effect),
       submit: () => callApi(`${path}/cancel`, { method: "POST", body: {} }),
+    }));
+
+/** A host that was drained already waits within its turn, so only its own message says so. @param {any} rollout */
+const waitsForCeph = ({ rollout_id, waits_for, drain }) =>
+  waits_for === "ceph" || drain && read(`/v1/rollouts/${rollout_id}/nodes?state=running`, EVERY_MS).value?.items
+      .some((/** @type {{message: string}} */ { message }) => message.includes("waits for Ceph"));
+
+/** @param {string} id @param {ReturnType<typeof rightFor>} right */
+const ignoreCephButton = (id, right) =>
+  guardedButton("Ignore Ceph…", right, () =>
+    formDialog("Stop waiting for Ceph", {
+      button: "Ignore Ceph",
+      destroys: () => true,
+      content: () =>
+        h(
+          "p",
+          null,
+          "The rest of this run reboots Ceph servers one at a time, even while Ceph is degraded. VMs may hang.",
+        ),
+      command: () => `better-compute rollouts resume ${id} --ignore-ceph`,
+      submit: () => callApi(`/v1/rollouts/${id}/resume`, { method: "POST", body: { ignore_ceph: true } }),
     }));
 
 /** Only for what `Run…` offers: the commands of upgrades and backups are not begun there.
