@@ -89,6 +89,38 @@ async def test_a_termination_ends_everything_that_the_account_holds(shop, networ
     await shop.ask("POST", "instances", {"name": "again", "plan": "small", "image": "demo"}, who="own")
 
 
+async def test_a_volume_of_an_offline_host_blocks_no_other(shop, account, pool, monkeypatch):
+    monkeypatch.setattr(termination, "_THINGS_MAX", 1)
+    await shop.order("db", plan="pooled", **OWNED, runs=False)
+    for name in ("one", "other"):
+        await shop.ask("POST", "volumes", {"name": name, "size_bytes": GIB, **OWNED})
+    await work(shop)
+
+    async def volume_ids():
+        return sorted(volume["volume_id"] for volume in (await shop.ask("GET", "volumes", **OWNED))["items"])
+
+    first_id, _ = await volume_ids()
+    await shop.ask("POST", f"volumes/{first_id}/attach", {"instance": "db"})
+    await work(shop)
+    await shop.ask("POST", f"{PATH}/terminate", who="web")
+    await shop.work()  # the host does not answer
+    assert await volume_ids() == [first_id]
+
+
+async def test_a_vm_that_is_protected_during_a_termination_blocks_no_other(shop, account, monkeypatch):
+    for name in ("first", "second", "third"):
+        await shop.order(name, **OWNED)
+    kept, *_ = await customers.live_instances(shop.database, ACCOUNT)
+    monkeypatch.setattr(termination, "_THINGS_MAX", 0)
+    await shop.ask("POST", f"{PATH}/terminate", who="web")
+    await shop.ask("PATCH", f"instances/{kept}", {"protected": True})
+    monkeypatch.setattr(termination, "_THINGS_MAX", 1)
+    for _ in range(2):
+        await shop.work()
+    assert await customers.live_instances(shop.database, ACCOUNT) == [kept]
+    assert "is protected" in (await shop.ask("GET", PATH))["termination_message"]
+
+
 async def test_a_refused_termination_changes_nothing_now_or_later(shop, network):
     for name in ("first", "kept"):
         await shop.order(name, **OWNED)

@@ -13,7 +13,7 @@ from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
 from ipaddress import IPv4Network
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple
 
 from bettercompute.errors import Refused, Unavailable
 from bettercompute.rollouts.workflows import WorkflowState
@@ -50,11 +50,19 @@ __all__: list[str] = []
 
 TYPE: Final = "termination"
 _OVERDUE_MS: Final = 6 * 3_600_000
-# The limit for each kind of resource in one step. Their hosts stay locked until the step ends.
+# The size of a batch. A step deletes at most one batch of each kind of resource, because their hosts stay locked until
+# the step ends.
 _THINGS_MAX: Final = 20
+# How many resources of one kind a step searches for one that it can delete.
+_LISTED_MAX: Final = 10_000
 _BEFORE_FIRST_ADDRESS: Final = IPv4Network("0.0.0.0/32")
 _WHY: Final = "the account was terminated"
-_Deletion: TypeAlias = Callable[[Transaction], Awaitable[object]]
+
+
+class _Deletion(NamedTuple):
+    run: Callable[[Transaction], Awaitable[object]]
+    node_id: str = ""
+    """The host to lock before any deletion of its batch runs. Empty: none."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -162,11 +170,15 @@ async def _advance(context: ServiceContext, transaction: Transaction, workflow: 
     caller = Asker(context=context, name=workflow.asked_by, owner_prefix=data.customer_prefix, why=_WHY)
     obstacles: list[str] = []
     has_deleted = False
-    async for deletion in _deletions(caller, transaction, name):
-        if refused := await _attempt(transaction, deletion):
-            obstacles.append(refused.problem)
-        else:
-            has_deleted = True
+    async for deletions in _deletions_by_kind(caller, transaction, name):
+        while batch := deletions[:_THINGS_MAX]:
+            del deletions[:_THINGS_MAX]
+            refusals = await _attempt_batch(transaction, batch)
+            obstacles += [refused.problem for refused in refusals]
+            has_deleted |= len(refusals) < len(batch)
+            # A step that has deleted something holds locks, so it leaves further batches to the next step.
+            if has_deleted:
+                break
     owned = await customers.belongings(transaction, name)
     if left := [f"{kind} ({count:,})" for kind, count in owned.items() if count and kind != "backups"]:
         wipe = [f"rollout {data.wipe_id} wipes the machines"] if owned["machines"] and data.wipe_id else []
@@ -179,38 +191,55 @@ async def _advance(context: ServiceContext, transaction: Transaction, workflow: 
     return has_deleted
 
 
-async def _deletions(caller: Asker, transaction: Transaction, name: str) -> AsyncIterator[_Deletion]:
-    """Yield a call that deletes each resource, dependents first. Each kind is read after the earlier calls ran."""
-    context, size = caller.context, _THINGS_MAX
+async def _deletions_by_kind(caller: Asker, transaction: Transaction, name: str) -> AsyncIterator[list[_Deletion]]:
+    """Yield the deletions of each kind of resource, dependents first. Each kind is read after the earlier ones ran."""
+    context, size = caller.context, _LISTED_MAX
     vms = await instances.get_many(transaction, (await customers.live_instances(transaction, name))[:size])
-    await capacity.lock(transaction, node_ids=sorted({vm.node_id for vm in vms}))
-    for vm in vms:
-        yield partial(lifecycle.change, caller, instance=vm, verb="delete")
-    booking_ids = await customers.live_bookings(transaction, name, page_size=size)
-    for booking in await stored_bookings.get_many(transaction, booking_ids):
-        yield partial(_end_booking, caller, booking=booking)
-    for address in await stored_floating.page(transaction, owner=name, after=_BEFORE_FIRST_ADDRESS, page_size=size):
-        if not address.removing:
-            yield partial(floating_addresses.remove, caller, address=address)
-    for router in await stored_routers.page(transaction, owner=name, page_size=size):
-        yield partial(routers.detach_and_remove, caller, router=router)
-    for reservation in await stored_reserved.page(transaction, owner=name, after="", page_size=size):
-        yield partial(reserved_addresses.remove, caller, reservation=reservation)
-    for network in await stored_networks.page(transaction, owner=name, after="", page_size=size):
-        yield partial(private_networks.remove, context, network=network, removed_by=caller.name)
-    for volume in await stored_volumes.page(transaction, owner=name, after="", page_size=size):
-        yield partial(volumes.delete, caller, volume=volume)
-    for image in await stored_images.list_page(
+    yield [_Deletion(partial(lifecycle.change, caller, instance=vm, verb="delete"), vm.node_id) for vm in vms]
+
+    booked = await stored_bookings.get_many(
+        transaction, await customers.live_bookings(transaction, name, page_size=size)
+    )
+    yield [_Deletion(partial(_end_booking, caller, booking=booking)) for booking in booked]
+
+    addresses = await stored_floating.page(transaction, owner=name, after=_BEFORE_FIRST_ADDRESS, page_size=size)
+    yield [_Deletion(partial(floating_addresses.remove, caller, address=one)) for one in addresses if not one.removing]
+
+    own_routers = await stored_routers.page(transaction, owner=name, page_size=size)
+    yield [_Deletion(partial(routers.detach_and_remove, caller, router=router)) for router in own_routers]
+
+    reservations = await stored_reserved.page(transaction, owner=name, after="", page_size=size)
+    yield [_Deletion(partial(reserved_addresses.remove, caller, reservation=one)) for one in reservations]
+
+    networks = await stored_networks.page(transaction, owner=name, after="", page_size=size)
+    yield [
+        _Deletion(partial(private_networks.remove, context, network=one, removed_by=caller.name)) for one in networks
+    ]
+
+    own_volumes = await stored_volumes.page(transaction, owner=name, after="", page_size=size)
+    yield [_Deletion(partial(volumes.delete, caller, volume=volume)) for volume in own_volumes]
+
+    own_images = await stored_images.list_page(
         transaction, owner=name, owned_by=name, after="", page_size=size, isos=None, backups=False
-    ):
-        yield partial(images.delete, context, name=image.name, removed_by=caller.name)
+    )
+    yield [_Deletion(partial(images.delete, context, name=image.name, removed_by=caller.name)) for image in own_images]
+
+
+async def _attempt_batch(transaction: Transaction, batch: Sequence[_Deletion]) -> list[Refused]:
+    """Attempt each deletion, and return the refusals. If all are refused, release the hosts' locks again."""
+    await capacity.begin_attempt(transaction)
+    if node_ids := sorted({deletion.node_id for deletion in batch if deletion.node_id}):
+        await capacity.lock(transaction, node_ids=node_ids)
+    refusals = [refused for deletion in batch if (refused := await _attempt(transaction, deletion))]
+    await capacity.end_attempt(transaction, keep=len(refusals) < len(batch))
+    return refusals
 
 
 async def _attempt(transaction: Transaction, deletion: _Deletion) -> Refused | None:
     """Run a deletion under a savepoint. If it is refused, undo it and return the refusal."""
     await capacity.begin_attempt(transaction)
     try:
-        await deletion(transaction)
+        await deletion.run(transaction)
     except Refused as refused:
         await capacity.end_attempt(transaction, keep=False)
         return refused
