@@ -121,7 +121,13 @@ def sign(
         output.fail(f"{problem}: `pki approvers propose` proposes one", code=output.EXIT_USAGE)
     private_key = approver_keys.read(key)
     approvers = output.run(lambda: _build_set(target))
-    _print_change(sets["current"], target, trust_domain=sets["trust_domain"])
+    output.note(f"You are asked to sign the approver set of epoch {target['epoch']} of {sets['trust_domain']}.")
+    if current:  # the API does not return the earlier sets, so there is nothing to compare it with
+        output.note("  It replaces the earlier set on each node that still trusts one.")
+        output.note(f"  approvers: {', '.join(map(_name, target['approvers'])) or 'nobody'}")
+    else:
+        _print_change(sets["current"], target)
+    _print_rules(target)
     _warn_of_risks(sets["current"], target)
     approver_keys.confirm("Sign this set?", yes=yes)
     signature = signatures.sign(private_key, approvers.signing_input(trust_domain=sets["trust_domain"]))
@@ -167,19 +173,21 @@ def _print_set(approver_set: dict[str, Any]) -> None:
     )
 
 
-def _print_change(before: dict[str, Any] | None, after: dict[str, Any], *, trust_domain: str) -> None:
-    """Print the changes that the proposed set makes."""
+def _print_change(before: dict[str, Any] | None, after: dict[str, Any]) -> None:
+    """Print the approvers that the proposed set adds, removes and keeps."""
     old_names = {} if before is None else {approver["kid"]: _name(approver) for approver in before["approvers"]}
     new_names = {approver["kid"]: _name(approver) for approver in after["approvers"]}
-    output.note(f"You are asked to sign the approver set of epoch {after['epoch']} of {trust_domain}.")
     output.note(f"  added:   {', '.join(name for kid, name in new_names.items() if kid not in old_names) or 'nobody'}")
     output.note(f"  removed: {', '.join(name for kid, name in old_names.items() if kid not in new_names) or 'nobody'}")
     output.note(f"  kept:    {', '.join(name for kid, name in new_names.items() if kid in old_names) or 'nobody'}")
-    if not new_names:
+
+
+def _print_rules(approver_set: dict[str, Any]) -> None:
+    if not (count := len(approver_set["approvers"])):
         output.note("  From then on NO command needs an approval.")
         return
-    output.note(f"  {after['threshold']} of {len(new_names)} must approve: {tier_names(after['tiers'])}")
-    output.note(f"  each node runs {after['unbatched_per_hour']} an hour without an approval")
+    output.note(f"  {approver_set['threshold']} of {count} must approve: {tier_names(approver_set['tiers'])}")
+    output.note(f"  each node runs {approver_set['unbatched_per_hour']} an hour without an approval")
 
 
 def _warn_of_risks(before: dict[str, Any] | None, after: dict[str, Any]) -> None:

@@ -55,6 +55,14 @@ async def test_approvers_see_every_limit_and_their_deadline(api, bettercompute, 
     assert (waiting["pace"]["max_concurrency"], waiting["expires_at"] < waiting["not_after"]) == (2, True)
 
 
+async def test_signing_the_current_set_does_not_claim_that_nothing_changes(bettercompute, tmp_path):
+    approver_keys.make(tmp_path / "key")
+    shown = (await bettercompute("pki", "approvers", "sign", "--current", "--key", str(tmp_path / "key"))).stderr
+    for text in ("approvers: ", "alice", "bob", "2 of 2 must approve", "replaces the earlier set"):
+        assert text in shown
+    assert "nobody" not in shown
+
+
 @pytest.mark.parametrize("signers", [(), (ALICE, BOB)])
 async def test_limits_are_never_raised(api, context, signers):
     rollout_id = await begin(api, *signers)
