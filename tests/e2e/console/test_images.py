@@ -7,7 +7,7 @@ from playwright.sync_api import expect
 
 from tests.e2e.conftest import dev_stack
 from tests.e2e.console.conftest import assert_accessible, sign_in
-from tests.e2e.console.steps import button
+from tests.e2e.console.steps import button, submit
 from tests.e2e.image_mirror import Mirror, build, signed_storage
 from tests.unit.cli.image_server import image_server
 
@@ -37,3 +37,21 @@ def test_ticked_systems_become_a_command_that_adds_them(page, tmp_path, monkeypa
             page.get_by_label(label, exact=True).fill(text)
         page.get_by_role("dialog").get_by_role("button", name="Add", exact=True).click()
         expect(page.get_by_role("alert")).to_contain_text("compressed with xz")
+
+
+def test_a_replacement_gets_the_system_that_the_form_shows(page):
+    with dev_stack("--nodes", "0") as stack:
+        file = {"url": "https://images.invalid/a", "sha256": "ab" * 32, "format": "raw", "firmware": "uefi"}
+        stack.client.post("/v1/images", {"name": "own", "os": "windows", "licences": ["windows"], **file})
+        sign_in(page, stack, view="images")
+        dialog = page.get_by_role("dialog")
+        for typed, licences, options in (("", ["windows"], ""), ("none", [], " --licence none")):
+            button(page, "Add an image…").click()
+            button(page, "Add by URL…").click()
+            dialog.get_by_label("Replace the image").check()
+            dialog.get_by_placeholder("As before").fill(typed)
+            button(dialog, "Copy as command").click()
+            expect(dialog).to_contain_text(f"--os other{options} --replace")
+            submit(page, "Add", {"Name": "own", "URL": "https://images.invalid/b", "SHA-256": "cd" * 32})
+            image = stack.client.get("/v1/images/own")
+            assert (image["os"], image["firmware"], image["licences"]) == ("", "bios", licences)

@@ -149,6 +149,13 @@ export const addImageDialog = () =>
     ),
   ]);
 
+/** A blank field is left out of the request, so that a replacement keeps its licences. @param {string} text */
+function parseLicences(text) {
+  const names = splitList(text);
+  if (names.length === 0) return undefined;
+  return text.trim().toLowerCase() === "none" ? [] : names;
+}
+
 function addUrlDialog() {
   const values = {
     name: "",
@@ -168,9 +175,7 @@ function addUrlDialog() {
     // It may be pasted with its file name, as sha256sum prints it.
     sha256: /\b[0-9a-f]{64}\b/.exec(values.sha256.toLowerCase())?.[0] ?? "",
     firmware: values.os ? "uefi" : values.firmware,
-    // A replacement keeps what is left out.
-    os: values.os || undefined,
-    licences: values.licences.trim() ? splitList(values.licences) : undefined,
+    licences: parseLicences(values.licences),
     owner: values.owner.trim(),
   });
   formDialog("Add an image by URL", {
@@ -203,15 +208,20 @@ function addUrlDialog() {
           choice("Firmware", values, "firmware", [{ value: "bios", text: "BIOS" }, { value: "uefi", text: "UEFI" }]),
       ),
       fieldRow(
-        field("Licences to bill", values, "licences", { placeholder: "None, or e.g. windows" }),
+        field("Licences to bill", values, "licences", {
+          placeholder: values.replace ? "As before; type none to remove them" : "None, or e.g. windows",
+        }),
         field("Only for the customer", values, "owner", { placeholder: "Everybody" }),
       ),
       checkbox("Replace the image of this name", values, "replace"),
     ],
     isReady: () => Boolean(body().name && body().url && body().sha256),
     command() {
-      const { name, replace, licences = [], ...options } = body();
-      const given = [...Object.entries(options), ...licences.map((licence) => ["licence", licence])]
+      const { name, replace, os, licences, ...options } = body();
+      // Without `--os`, a replacement would keep the old image's system.
+      const system = ["os", os || (replace ? "other" : "")];
+      const licenceNames = licences?.length === 0 ? ["none"] : licences ?? [];
+      const given = [...Object.entries(options), system, ...licenceNames.map((licence) => ["licence", licence])]
         .flatMap(([option, value]) => value ? [`--${option}`, value] : []);
       return shellLine(["better-compute", "images", "add", name || "NAME", ...given, ...replace ? ["--replace"] : []]);
     },
