@@ -210,13 +210,16 @@ def verdict_after_load(disk: str, *, before: Health, after: Health) -> Check | N
         if (increase := count - before.counters.get(name, 0)) > 0
     }
     symptoms = [f"new {name}: {increase:,}" for name, increase in grown.items()]
-    symptoms += [after.failing] if after.failing and not before.failing else []
+    has_begun_to_fail = bool(after.failing) and not before.failing
+    symptoms += [after.failing] if has_begun_to_fail else []
     symptoms += [f"it no longer answers ({after.unknown})"] if after.unknown else []
     if not symptoms:
         return None
     fix = "replace the disk"
-    if len(symptoms) == 1 and (after.only_hot or _CABLE_ERRORS in grown):
-        fix = "check the cooling" if after.only_hot else "reseat the disk, or replace its cable"
+    if len(symptoms) == 1 and has_begun_to_fail and after.only_hot:
+        fix = "check the cooling"
+    elif len(symptoms) == 1 and _CABLE_ERRORS in grown:
+        fix = "reseat the disk, or replace its cable"
     return Check("burn-in", disk, Outcome.FAILED, "disk-errors", f"{'; '.join(symptoms)}: {fix}")
 
 

@@ -488,3 +488,16 @@ def test_the_maker_of_an_nvme_disk_may_differ_and_that_of_a_raid_controller_not(
         return checks.count_parts(hardware)
 
     assert checks.compare_parts(parts(0x144D), like="m1", expected=parts(0x1344)).outcome == outcome
+
+
+@pytest.mark.parametrize(
+    ("was_hot", "new_errors", "fix"),
+    [(True, 1, "replace the disk"), (False, 1, "replace the disk"), (False, 0, "check the cooling")],
+)
+def test_new_errors_of_a_hot_disk_are_not_blamed_on_the_cooling(was_hot, new_errors, fix):
+    def health(*, is_hot, errors):
+        log = {"critical_warning": 0b10 * is_hot, "media_errors": errors}
+        return smart.read(report(smart_status={"passed": not is_hot}, nvme_smart_health_information_log=log))
+
+    before, after = health(is_hot=was_hot, errors=0), health(is_hot=True, errors=new_errors)
+    assert smart.verdict_after_load(DISK, before=before, after=after).message.endswith(fix)
