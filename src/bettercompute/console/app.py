@@ -124,11 +124,17 @@ def _image_catalog(_: object) -> Response:
     return JSONResponse([asdict(entry) for entry in catalog().values()], headers=HEADERS)
 
 
+def _redirect_to_console(request: Request) -> Response:
+    """Keep the query, but name no host, because a proxy may have replaced the `Host` header."""
+    query = request.url.query
+    return RedirectResponse(f"/console/?{query}" if query else "/console/")
+
+
 def console_routes() -> list[BaseRoute]:
     """Return the routes of the console: its files below `/console/`, and redirects from `/` and `/console`."""
     return [
         Route("/", lambda _: RedirectResponse("/console/")),
-        Route("/console", lambda request: RedirectResponse(request.url.replace(path="/console/"))),
+        Route("/console", _redirect_to_console),
         Route("/console/image-catalog.json", _image_catalog),
         Mount("/console", _Files(_console_file), name="console"),
     ]
