@@ -118,8 +118,16 @@ def _check_ports(config: ServerConfig, roles: Collection[ServerRole]) -> None:
     )
     addresses = [(name, host, port) for role, name, host, port in listeners if role in roles and host and port]
     for (name, host, port), (other, other_host, other_port) in combinations(addresses, 2):
-        if port == other_port and (host == other_host or "0.0.0.0" in {host, other_host}):  # noqa: S104 - only compared
+        if port == other_port and (_covers(name, host, other_host) or _covers(other, other_host, host)):
             raise refuse(Reason.INVALID_CONFIG, f"[{name}] and [{other}] both have the port {port}: change one")
+
+
+def _covers(listener: str, host: str, other_host: str) -> bool:
+    """Return whether a listener on `host` also takes its port on `other_host`."""
+    if host == "::":
+        # Only the gateway's socket is dual-stack. The others take just the IPv6 addresses.
+        return listener == "gateway" or ":" in other_host
+    return host in {other_host, "0.0.0.0"}  # noqa: S104 - only compared
 
 
 def _named_files(section: BaseModel, prefix: str = "") -> Iterator[tuple[str, Path]]:
