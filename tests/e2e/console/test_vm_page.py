@@ -54,7 +54,10 @@ def test_a_blocked_upgrade_arrives_after_a_migration_and_another_is_cancelled(st
     expect(link(change, "Open the plans")).to_be_visible()
     button(change, "Cancel the change…").click()
     assert_accessible(page)
-    submit(page, "Drop the change", {"Reason": "sold by mistake"})
+    dialog.get_by_role("textbox", name="Reason").fill("sold by mistake")
+    button(dialog, "Copy as command").click()
+    expect(dialog).to_contain_text("--why 'sold by mistake'")
+    submit(page, "Drop the change")
     expect(change).to_have_count(0)
     assert stack.client.get("/v1/instances/web/order")["state"] == "done"
 

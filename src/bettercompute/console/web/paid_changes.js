@@ -71,7 +71,10 @@ export function cancelChangeDialog(instance, order) {
       h("p", null, h("b", null, "The shop is not told."), " Undo the order there too, or the customer goes on paying."),
       reasonField(values),
     ],
-    command: () => shellLine(["better-compute", "instances", "pending", "--cancel", instance.instance_id]),
+    command() {
+      const why = values.why.trim() ? ["--why", values.why.trim()] : [];
+      return shellLine(["better-compute", "instances", "pending", "--cancel", instance.instance_id, ...why]);
+    },
     submit: (key) =>
       callApi(withQuery(`${instancePath(instance)}/order/cancel`, { why: values.why.trim() }), { method: "POST", key }),
   });
