@@ -116,6 +116,9 @@ async def test_a_rollback_rejects_the_build_and_customers_see_no_source(site):
     assert "has a query" in await site.refused(
         "POST", "images", image(b"bad", source=image(b"bad")["source"] | {"url": "https://mirror.test/os?key=1"})
     )
+    assert "has a fragment" in await site.refused(
+        "POST", "images", image(b"bad", source=image(b"bad")["source"] | {"url": "https://mirror.test/os#top"})
+    )
     seen = await site.ask("GET", "images/os", who="acme")
     assert [seen[key] for key in ("title", "default_user", "x86_level")] == ["An OS", "me", 3]
     assert [seen[key] for key in ("url", "source", "previous_sha256")] == [None, None, None]

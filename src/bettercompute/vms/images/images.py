@@ -47,6 +47,8 @@ def check_source(url: str, *, noun: str) -> None:
     """Refuse a URL that is unfit to be stored with an image, as the place to look for newer builds."""
     if problem := _url_problem(url):
         raise refuse(Reason.BAD_REQUEST, f"{noun} {problem}")
+    if "#" in url:
+        raise refuse(Reason.BAD_REQUEST, f"{noun} has a fragment: leave out the # and what follows it")
     if without_query(url) != url:
         raise refuse(Reason.BAD_REQUEST, f"{noun} has a query, which every viewer would see: use a URL without one")
 
