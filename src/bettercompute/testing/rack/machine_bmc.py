@@ -58,8 +58,8 @@ class MachineBmc(Redfish):
         names: list[str] = []
         with contextlib.suppress(FileNotFoundError):
             names = (self._folder / "quirks").read_text(encoding="utf-8-sig", errors="replace").split()
-            self.quirks = quirks_named(names)
-            self.quirks.factory_password = self.first_password if "factory-password" in names else ""
+        self.quirks = quirks_named(names)
+        self.quirks.factory_password = self.first_password if "factory-password" in names else ""
         slowing_quirk = "slow-reads" if request.method == "GET" else "slow-writes"
         return replace(super().answer(request), delay_s=_SLOW_S if slowing_quirk in names else 0)
 
