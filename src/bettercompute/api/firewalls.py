@@ -1,7 +1,7 @@
 """`/v1/firewalls`: rules that instances share. See docs/vms/firewall.md.
 
 A firewall's members are the instances that use it. A member is pending while it has an older version of the firewall. A
-rule is stored as text, which begins with `OUT` if the rule is outbound. Its description is for people, and its
+rule is stored as text, which begins with `out:` if the rule is outbound. Its description is for people, and its
 annotation is data that a program has attached. A firewall is outdated if a database restore has left it older than a
 member's copy.
 """
