@@ -16,7 +16,7 @@ from bettercompute.server.config import validate
         ({"api": "::", "internal": "::1"}, True),
         ({"api": "::1", "gateway": "::"}, True),
         ({"api": "127.0.0.1", "gateway": "::"}, True),
-        ({"api": "127.0.0.1", "gateway": "0.0.0.0"}, True),  # noqa: S104 - nothing listens
+        ({"api": "127.0.0.1", "gateway": "0.0.0.0"}, True),
         ({"api": "::", "gateway": "127.0.0.1"}, False),
         ({"api": "::1", "gateway": "127.0.0.1"}, False),
     ],
