@@ -10,8 +10,8 @@ async def test_deleting_the_file_ends_the_quirks(tmp_path):
     machine.build()
     bmc, file = MachineBmc(machine), machine.folder / "bmc/quirks"
     file.write_text("factory-password")
-    bmc.answer(Request("GET", "/redfish/v1"))
+    bmc.answer(Request(method="GET", path="/redfish/v1"))
     assert bmc.quirks != Quirks()
     file.unlink()
-    bmc.answer(Request("GET", "/redfish/v1"))
+    bmc.answer(Request(method="GET", path="/redfish/v1"))
     assert bmc.quirks == Quirks()
