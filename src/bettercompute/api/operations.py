@@ -35,6 +35,7 @@ from bettercompute.store import backups, commands, customers, floating_addresses
 from bettercompute.store.customers import CustomerState
 from bettercompute.store.database import Queries
 from bettercompute.store.instance_workflows import Workflow
+from bettercompute.store.instances import Instance
 from bettercompute.text.quoting import shown
 from bettercompute.vms import imports
 from bettercompute.vms.network import floating
@@ -47,11 +48,16 @@ __all__: list[str] = []
 
 router = APIRouter(prefix="/v1/operations", tags=["instances"])
 
-# The id of an operation without a workflow: KIND:VERSION:WANTED:SUBJECT, as `workflows.operations` builds it. VERSION
-# is a time in ms (0 for a password). WANTED is the requested state, or the id of the command that sets a password.
-_DERIVED_ID: Final = re.compile(r"(spec|password|suspension|verification):([0-9]{1,18}):([^:]*):(.+)")
-# The state, reason and message of a `_Progress`.
-_SUPERSEDED: Final = ("cancelled", "superseded", "a later request has replaced it")
+# The id of an operation without a workflow, as `workflows.operations` builds it.
+_DERIVED_ID: Final = re.compile(
+    r"""
+    (?P<kind>spec|password|suspension|verification)
+    :(?P<time_ms>[0-9]{1,18})  # 0 for a password
+    :(?P<wanted>[^:]*)  # the requested state, or the id of the command that sets a password
+    :(?P<subject>.+)
+    """,
+    re.VERBOSE,
+)
 
 
 class _Progress(NamedTuple):
@@ -59,6 +65,10 @@ class _Progress(NamedTuple):
     state: str
     reason: str = ""
     message: str = ""
+
+
+def _superseded(subject: str) -> _Progress:
+    return _Progress(subject, "cancelled", "superseded", "a later request has replaced it")
 
 
 @router.get("/{operation_id}")
@@ -91,16 +101,16 @@ async def _read_operation(queries: Queries, caller: Principal, operation_id: str
 
 async def _find_progress(queries: Queries, caller: Principal, operation_id: str) -> _Progress | None:
     if derived := _DERIVED_ID.fullmatch(operation_id):
-        kind, version, wanted, subject = derived.groups()
+        kind, time_ms, wanted, subject = derived.groups()
         match kind:
             case "spec":
-                return await _of_spec(queries, caller, subject, requested_at_ms=int(version), wanted=wanted)
+                return await _of_spec(queries, caller, subject, requested_at_ms=int(time_ms), wanted=wanted)
             case "password":
                 return await _of_password(queries, caller, subject, command_id=wanted)
             case "suspension":
-                return await _of_suspension(queries, caller, subject, since_ms=int(version), wanted=wanted)
+                return await _of_suspension(queries, caller, subject, since_ms=int(time_ms), wanted=wanted)
             case _:
-                return await _of_verification(queries, caller, subject, last_verified_ms=int(version))
+                return await _of_verification(queries, caller, subject, last_verified_ms=int(time_ms))
     workflow = await instance_workflows.get(queries, operation_id)
     if workflow is None:
         return None
@@ -124,27 +134,40 @@ async def _of_spec(
     if instance.entry.changed_at_ms < requested_at_ms:
         return _Progress(subject, "failed", "restored", "the database was restored from before this request")
     if not operations.spec_matches_operation(instance.entry, wanted):
-        return _Progress(subject, *_SUPERSEDED)
-    # An imported instance stays in the state IMPORTING. Its operation ends when the empty disks are created.
-    is_preparing = instance.state is State.IMPORTING and not imports.is_ready(
-        instance.entry, reported=instance.reported
-    )
-    # The host has applied the spec, and the guest is merely paused because the host's disk is full. That counts as
-    # success, except before the instance's first start is over (`provisioning`) or if its disks are in a storage pool.
-    is_pooled = pool_disks.is_pooled(instance.entry)
-    if is_only_paused(instance.state, reason=instance.reason) and not (instance.provisioning or is_pooled):
+        return _superseded(subject)
+    if _is_applied_but_paused(instance):
         return _Progress(subject, "succeeded", shape.reason, shape.message)
-    preparation_failed = is_preparing and bool(instance.reason)
-    if instance.state in (State.FAILED, State.LOST) or preparation_failed:
+    if _has_failed(instance):
         return _Progress(subject, "failed", shape.reason or instance.state, shape.message)
     if instance.state is State.RUNNING and instance.reason in (ISO_FAILED, ISO_HASH):
         return _Progress(subject, "failed", shape.reason, shape.message)
-    is_under_way = instance.state in (State.STARTING, State.STOPPING, State.DELETING) or instance.reason == ISO_PENDING
-    if not (is_under_way or is_preparing):
+    if not _awaits_host(instance):
         return _Progress(subject, "succeeded", shape.reason, shape.message)
     if instance.host_away_since_ms is not None:
         return _Progress(subject, "running", Code.HOST_OFFLINE, "the instance's host is offline")
     return _Progress(subject, "running", shape.reason, shape.message)
+
+
+def _is_applied_but_paused(instance: Instance) -> bool:
+    """Return whether the host has applied the spec, and the guest is merely paused because the host's disk is full."""
+    # The pause does not show that a first start is over (`provisioning`), or that a pool's volumes are attached.
+    may_have_work_left = instance.provisioning or pool_disks.is_pooled(instance.entry)
+    return is_only_paused(instance.state, reason=instance.reason) and not may_have_work_left
+
+
+def _has_failed(instance: Instance) -> bool:
+    has_import_failed = _is_preparing_import(instance) and bool(instance.reason)
+    return instance.state in (State.FAILED, State.LOST) or has_import_failed
+
+
+def _awaits_host(instance: Instance) -> bool:
+    is_changing_state = instance.state in (State.STARTING, State.STOPPING, State.DELETING)
+    return is_changing_state or instance.reason == ISO_PENDING or _is_preparing_import(instance)
+
+
+def _is_preparing_import(instance: Instance) -> bool:
+    """Return whether an import's empty disks are still missing. The state stays IMPORTING after they are created."""
+    return instance.state is State.IMPORTING and not imports.is_ready(instance.entry, reported=instance.reported)
 
 
 async def _of_password(queries: Queries, caller: Principal, instance_id: str, command_id: str) -> _Progress | None:
@@ -175,19 +198,20 @@ async def _of_address(queries: Queries, caller: Principal, workflow: Workflow) -
     prefix = ip_network(data.resource)
     subject = f"address/{floating.address_in(prefix)}"
     if workflow.state is WorkflowState.FAILED:
-        return _Progress(subject, "failed", workflow.reason, workflow.message if caller.owner is None else "")
+        is_staff = caller.owner is None
+        return _Progress(subject, "failed", workflow.reason, workflow.message if is_staff else "")
     if data.removing and workflow.state is WorkflowState.SUCCEEDED:
         return _Progress(subject, "succeeded")
     stored = await floating_addresses.get(queries, [prefix])
     shapes = await addresses.build_address_shapes(queries, list(stored.values()), caller)
     if not shapes:  # the address was removed since
-        return _Progress(subject, *_SUPERSEDED)
+        return _superseded(subject)
     address = shapes[0]
-    if address.operation_id != workflow.workflow_id or workflow.state is WorkflowState.CANCELLED:
-        return _Progress(subject, *_SUPERSEDED)
-    if workflow.state is WorkflowState.SUCCEEDED and (address.instance_id or "") != data.target_id:
-        return _Progress(subject, *_SUPERSEDED)  # the target instance was deleted
-    if address.state == "failed":
+    has_later_request = address.operation_id != workflow.workflow_id
+    was_target_deleted = workflow.state is WorkflowState.SUCCEEDED and (address.instance_id or "") != data.target_id
+    if has_later_request or was_target_deleted or workflow.state is WorkflowState.CANCELLED:
+        return _superseded(subject)
+    if address.state == "failed":  # the address is in the instance's spec, but its host does not route it
         return _Progress(subject, "failed", "withheld", address.message)
     is_settled = address.state in ("assigned", "unassigned")
     return _Progress(subject, "succeeded" if is_settled else "running", "", address.message)
@@ -196,13 +220,14 @@ async def _of_address(queries: Queries, caller: Principal, workflow: Workflow) -
 async def _of_suspension(
     queries: Queries, caller: Principal, name: str, since_ms: int, wanted: str
 ) -> _Progress | None:
+    """Return the progress of a suspension or a resumption, which has put the customer in the state `wanted`."""
     # An id cannot contain a slash, so it has `=` for each slash in the customer's name.
     customer = await accounts.find(queries, name.replace("=", "/"))
     subject = f"customer/{customer.name}"
     if not _may_see_owner(caller, customer.name):
         return None
     if (customer.state_since_ms, customer.state) != (since_ms, wanted):
-        return _Progress(subject, *_SUPERSEDED)
+        return _superseded(subject)
     if customer.state is CustomerState.SUSPENDED:
         still_running = await customers.not_off(queries, customer.name, page_size=1)
         if still_running:

@@ -26,7 +26,8 @@ def is_change_pending(state: str, reason: str, *, confirmed: bool = True) -> boo
     The arguments are fields of the instance in the API. `confirmed` is false until the host has applied the last
     change, and is the only sign of a pending change that restarts nothing.
     """
-    return state in UNDER_WAY or not confirmed or reason == "iso-pending"
+    is_downloading_iso = reason == "iso-pending"
+    return state in UNDER_WAY or not confirmed or is_downloading_iso
 
 
 def is_applied_but_paused(reason: str, *, pool: str | None) -> bool:
@@ -34,7 +35,11 @@ def is_applied_but_paused(reason: str, *, pool: str | None) -> bool:
 
     `pool` is the storage pool of its disks. It is None or empty if they are local to the host.
     """
-    return reason == "disk-full" and not pool
+    # A host reports this reason once it has applied the VM's spec. A change that keeps failing has another reason.
+    is_paused = reason == "disk-full"
+    # In a pool the reason proves less: the host also reports it while a volume is still being attached or detached.
+    has_local_disks = not pool
+    return is_paused and has_local_disks
 
 
 def pauses(*, until_s: float, first_s: float | None = None, longest_s: float = 1.5) -> Iterator[float]:
