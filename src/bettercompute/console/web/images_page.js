@@ -64,10 +64,7 @@ const imageTable = (images) =>
     "Available to": ({ owner }) => customerLink(owner) || "Everybody",
     "Disk size": ({ disk_bytes }) => disk_bytes && size(disk_bytes),
     Updated: ({ created_at }) => time(created_at),
-    Source: ({ url, source, template }) => [
-      originView(template ? null : source?.url ?? url),
-      quiet(template || hasCopy(url) ? "Copy in backup storage" : "No copy kept"),
-    ],
+    Source: sourceCell,
     "": rowActions,
   });
 
@@ -93,12 +90,23 @@ function kindOf({ format, firmware, template, os }) {
   return `${kind}, ${os === "windows" ? "Windows" : firmware.toUpperCase()}`;
 }
 
-/** @param {string} url */
-const hasCopy = (url) => url.startsWith("image:");
+/** Where an image came from, and whether the backup storage has its file. @param {any} image */
+function sourceCell({ url, source, template }) {
+  const origin = template ? h("span", null, "A backup") : originView(source?.url ?? url);
+  return [origin, quiet(template || isInBackupStorage(url) ? "Copy in backup storage" : "No copy kept")];
+}
 
-/** A whole URL would squeeze the other columns. @param {string | null} url null for a template */
-const originView = (url) =>
-  h("span", { title: url }, !url ? "A backup" : hasCopy(url) ? "An upload" : url.split("/")[2]);
+/** Such a file's URL is `image:SHA256`. @param {string} url */
+const isInBackupStorage = (url) => url.startsWith("image:");
+
+/** Shows only the host, because a whole URL would squeeze the other columns. @param {string} url */
+function originView(url) {
+  const [_scheme, _empty, host] = url.split("/");
+  return h("span", { title: url }, isInBackupStorage(url) ? "An upload" : host);
+}
+
+/** An HTTP store with a shared password cannot sign URLs for hosts. @param {any} store */
+const canHoldImages = (store) => !(store.kind === "http" && store.login);
 
 /** The control plane fetches no publisher's URL, so the choice becomes a command for the provider's own computer. */
 function catalogView() {
@@ -110,8 +118,7 @@ function catalogView() {
     !images.value?.items.some((/** @type {any} */ image) => image.name === name)
   );
   const names = offered.map(({ name }) => name).filter((name) => ticked[name]);
-  // An HTTP store with a shared password cannot hold the copy of an image.
-  const canCopy = stores.value.items.some((/** @type {any} */ store) => store.kind !== "http" || !store.login);
+  const canCopy = stores.value.items.some(canHoldImages);
   return h(
     "div",
     { class: "image-catalog" },
@@ -168,13 +175,14 @@ function addUrlDialog() {
     owner: "",
     replace: false,
   };
+  const isWindows = () => values.os === "windows";
   const body = () => ({
     ...values,
     name: values.name.trim(),
     url: values.url.trim(),
     // It may be pasted with its file name, as sha256sum prints it.
     sha256: /\b[0-9a-f]{64}\b/.exec(values.sha256.toLowerCase())?.[0] ?? "",
-    firmware: values.os ? "uefi" : values.firmware,
+    firmware: isWindows() ? "uefi" : values.firmware,
     licences: parseLicences(values.licences),
     owner: values.owner.trim(),
   });
@@ -204,7 +212,7 @@ function addUrlDialog() {
           value: "windows",
           text: "Windows",
         }]),
-        !values.os &&
+        !isWindows() &&
           choice("Firmware", values, "firmware", [{ value: "bios", text: "BIOS" }, { value: "uefi", text: "UEFI" }]),
       ),
       fieldRow(
@@ -231,22 +239,24 @@ function addUrlDialog() {
 
 /** @param {import("./instance_media.js").Image} image */
 function removeDialog({ name, backup_of, template, format }) {
-  const values = { typed: "" }, stored = backup_of ? "backup" : template && "template";
+  const values = { typed: "" };
+  // Any other image can be added again from its file.
+  const losesData = Boolean(backup_of || template);
   formDialog(`Remove ${name}`, {
     button: "Remove",
-    destroys: () => Boolean(stored),
+    destroys: () => losesData,
     content: () => [
       h(
         "p",
         null,
-        stored && h("b", null, `The ${stored} is deleted from the backup storage. `),
+        losesData && h("b", null, `The ${backup_of ? "backup" : "template"} is deleted from the backup storage. `),
         format === "iso"
           ? "It stays in the drives that hold it, until it is ejected."
           : "VMs that were created from it are not affected.",
       ),
-      stored && field(`Type ${name} to confirm`, values, "typed"),
+      losesData && field(`Type ${name} to confirm`, values, "typed"),
     ],
-    isReady: () => !stored || values.typed.trim().toLowerCase() === name,
+    isReady: () => !losesData || values.typed.trim().toLowerCase() === name,
     command: () => shellLine(["better-compute", "images", "remove", name]),
     submit: (key) => callApi(`/v1/images/${name}`, { method: "DELETE", key }),
   });

@@ -14,32 +14,41 @@ import { counted, size, traffic } from "./words.js";
 
 /** @typedef {import("./instance_dialog.js").Detail} Detail */
 
-/** As `GET /v1/instances/ID/order` answers it, while a change is pending. @param {Detail} instance */
+/** Returns the instance's order while a change is pending, or null. It is also null until the order has loaded.
+ * @param {Detail} instance */
 export function pendingOrder(instance) {
-  const order = instance.pending_change && read(`${instancePath(instance)}/order`).value;
+  if (!instance.pending_change) return null;
+  const order = read(`${instancePath(instance)}/order`).value;
   return order && order.state !== "done" ? order : null;
 }
 
 /** @param {string} name @returns {Record<string, any> | undefined} */
-export const planNamed = (name) =>
-  whyForbidden({ unscoped: true })
-    ? undefined
-    : readSalesPlans().value?.items.find((/** @type {any} */ plan) => plan.name === name);
+export function planNamed(name) {
+  const mayReadPlans = !whyForbidden({ unscoped: true });
+  if (!mayReadPlans) return undefined;
+  return readSalesPlans().value?.items.find((/** @type {any} */ plan) => plan.name === name);
+}
 
 /** @param {string} name */
 export const planTitle = (name) => planNamed(name)?.title || name;
 
-/** The words for each field of a change. A shop sends its whole order again, so a field with nothing new gives false.
- * @type {Record<string, (value: any, instance: Detail, extras: Record<string, number>) => string | false>} */
-const FIELDS = {
-  plan(name, instance) {
-    const plan = planNamed(name), wanted = `${planTitle(name)}${plan ? ` (${sizeOf(plan)})` : ""}`;
-    return `The plan ${wanted}${
-      instance.plan && name !== instance.plan ? `, instead of ${planTitle(instance.plan)}` : ""
-    }`;
+/** @param {string} name @param {Detail} instance */
+function describePlan(name, instance) {
+  const plan = planNamed(name);
+  const planSize = plan ? ` (${sizeOf(plan)})` : "";
+  const replaced = instance.plan && name !== instance.plan ? `, instead of ${planTitle(instance.plan)}` : "";
+  return `The plan ${planTitle(name)}${planSize}${replaced}`;
+}
+
+/** For each field of a pending change, a function that describes its value. `currentExtras` is what the VM has now.
+ * A shop sends its whole order again, so a function may return false for a value that changes nothing.
+ * @type {Record<string, (value: any, instance: Detail, currentExtras: Record<string, number>) => string | false>} */
+const DESCRIPTIONS = {
+  plan: describePlan,
+  extra_disk_bytes(bytes, _instance, currentExtras) {
+    if (bytes) return `${size(bytes)} of extra disk space`;
+    return currentExtras.extra_disk_bytes > 0 ? "No extra disk space" : false;
   },
-  extra_disk_bytes: (bytes, _, extras) =>
-    bytes ? `${size(bytes)} of extra disk space` : extras.extra_disk_bytes > 0 && "No extra disk space",
   extra_addresses: (count) => `${count || "No"} extra IP ${count === 1 ? "address" : "addresses"}`,
   extra_traffic_bytes: (bytes) => `${bytes ? `${traffic(bytes)} of` : "No"} extra traffic a month`,
   traffic_reset_day: (day) => day ? `Traffic resets on day ${day} of the month` : "Traffic from the customer's pool",
@@ -56,7 +65,7 @@ export const pendingList = (instance, { pending, extras }) =>
   h(
     "ul",
     { class: "bullets" },
-    Object.entries(FIELDS).map(([name, words]) => name in pending && words(pending[name], instance, extras))
+    Object.entries(DESCRIPTIONS).map(([name, describe]) => name in pending && describe(pending[name], instance, extras))
       .filter(Boolean).map((text) => h("li", null, text)),
   );
 
