@@ -77,11 +77,12 @@ class ImageDisks:
                 await self._from_unpacked(source, new)
                 return
             required_bytes = await _check_and_measure(source, header)
-            unpack = partial(self._unpack, source, header, required_bytes)
-            if unpacked := await self._images.unpacked(image, unpack):
-                await self._from_unpacked(unpacked, new)
-            else:  # `_unpack` has chosen not to cache the image
+            unpack = partial(self._unpack_if_worthwhile, source, header, required_bytes)
+            cached_copy = await self._images.unpacked(image, unpack)
+            if cached_copy is None:
                 await self._convert(source, header, new, required_bytes=required_bytes)
+            else:
+                await self._from_unpacked(cached_copy, new)
 
     async def from_backup(self, source: Path, stated_format: str, disk: Path, *, disk_bytes: int | None) -> None:
         """Make a disk from a downloaded backup. A qcow2 file becomes the disk itself, because a copy may not fit."""
@@ -101,20 +102,20 @@ class ImageDisks:
         async with self._images.use(image, file_bytes_max=download_bytes_max(disk_bytes)) as source:
             yield source, await check_image_and_get_format(source, _format_of(source, image), disk_bytes)
 
-    async def _unpack(self, source: Path, header: Header, required_bytes: int, target: Path) -> None:
+    async def _unpack_if_worthwhile(self, source: Path, header: Header, required_bytes: int, target: Path) -> None:
         """Unpack an image into the cache as `target`, unless that would save no time or leave no space for the disk."""
         has_reflinks = await asyncio.to_thread(reflinks.can_clone, target.parent)
-        # A qcow2 file is uncompressed if it is about as long as its content. An unpacked copy would be no faster.
-        is_uncompressed = header.format == "qcow2" and required_bytes <= file_bytes_max(source.stat().st_size)  # noqa: ASYNC240 - it is quick
-        if is_uncompressed and not has_reflinks:
-            return
-        async with self._space.borrow_if_free(2 * required_bytes) as is_free:  # for the cached file and the disk
-            if is_free:
-                with partial_file(target) as file:
-                    await qemu_img("convert", "-f", header.format, "-O", "qcow2", source, file)
-                    if has_reflinks:
-                        reflinks.mark_blocks_shared(file)
-                    await asyncio.to_thread(move, file, target)
+        if _is_uncompressed_qcow2(source, header, required_bytes) and not has_reflinks:
+            return  # each disk is a full copy, which is as fast from the download as from an unpacked file
+        cache_and_disk_bytes = 2 * required_bytes
+        async with self._space.borrow_if_free(cache_and_disk_bytes) as is_free:
+            if not is_free:
+                return
+            with partial_file(target) as file:
+                await qemu_img("convert", "-f", header.format, "-O", "qcow2", source, file)
+                if has_reflinks:
+                    reflinks.mark_blocks_shared(file)
+                await asyncio.to_thread(move, file, target)
 
     async def _from_unpacked(self, source: Path, new: _NewDisk) -> None:
         try:
@@ -124,11 +125,17 @@ class ImageDisks:
         except InstanceFailed as failure:
             if failure.reason != "no-disk":
                 raise
-            # There is no space for a copy. A customer's disk matters more than the cache, so the cached file becomes
-            # the disk.
-            async with self._making(new, write_bytes=0, present_bytes=reflinks.private_bytes(source)) as file:
-                if not self._images.give_up(source, to=file):  # False: another instance is using the file
-                    raise
+            await self._take_from_cache(source, new, no_space=failure)
+
+    async def _take_from_cache(self, source: Path, new: _NewDisk, *, no_space: InstanceFailed) -> None:
+        """Turn the cached file itself into the disk, because a customer's disk matters more than the cache.
+
+        Raise `no_space` if another instance is using the file.
+        """
+        async with self._making(new, write_bytes=0, present_bytes=reflinks.private_bytes(source)) as file:
+            was_moved = self._images.give_up(source, to=file)
+            if not was_moved:
+                raise no_space
 
     async def _convert(self, source: Path, header: Header, new: _NewDisk, *, required_bytes: int) -> None:
         async with self._making(new, write_bytes=required_bytes) as file:
@@ -144,8 +151,8 @@ class ImageDisks:
 
     def _claim(self, new: _NewDisk, *, write_bytes: int, present_bytes: int = 0) -> AbstractAsyncContextManager[None]:
         """Reserve space for a disk. `write_bytes` are written now, and `present_bytes` are already on the host."""
-        disk_bytes = max(new.size_bytes - present_bytes, 0)
-        return self._space.claim(write_bytes=write_bytes, disk_bytes=disk_bytes, counted=new.counted)
+        unallocated_bytes = max(new.size_bytes - present_bytes, 0)  # what the file may still grow by
+        return self._space.claim(write_bytes=write_bytes, disk_bytes=unallocated_bytes, counted=new.counted)
 
 
 async def check_image_and_get_format(source: Path, stated_format: str, disk_bytes: int) -> str:
@@ -154,6 +161,11 @@ async def check_image_and_get_format(source: Path, stated_format: str, disk_byte
     if header.format == "qcow2":
         await check_tables(source)
     return header.format
+
+
+def _is_uncompressed_qcow2(source: Path, header: Header, content_bytes: int) -> bool:
+    """Return whether a file is qcow2, and about as long as its content."""
+    return header.format == "qcow2" and content_bytes <= file_bytes_max(source.stat().st_size)
 
 
 def _format_of(cached: Path, image: messages.InstanceImage) -> str:
