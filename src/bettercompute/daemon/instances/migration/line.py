@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 import itertools
 import re
 from collections.abc import Callable
@@ -41,10 +42,19 @@ _REDIAL_S: Final = 0.1
 _FIRST_DIALS_S: Final = (0.2, 0.2, 0.4)
 _MESSAGE_BYTES_MAX: Final = 8 << 20
 _REASON: Final = re.compile(r"[a-z-]{1,40}")
-# The usual values of `Line._problem`: before this host has set up the link, and afterwards.
-_NOT_SET_UP: Final = f"this host took over {_FIRST_WORD_S + _BUSY_S} s to set up its end of the link: look at its load"
+_SLOW_SETUP: Final = f"this host took over {_FIRST_WORD_S + _BUSY_S} s to set up its end of the link: look at its load"
 _UNANSWERED: Final = "let UDP pass between their endpoints, and TCP in on the interface bclink, or look at their load"
 _BROKEN: Final = (OSError, EOFError, DecodeError)
+
+
+class _LinkState(enum.Enum):
+    """The state of this host's end of the link."""
+
+    SETTING_UP = enum.auto()
+    """The first attempt has not finished yet."""
+    UP = enum.auto()
+    FAILED = enum.auto()
+    """The last attempt has failed, and is being repeated."""
 
 
 class Line:
@@ -61,9 +71,12 @@ class Line:
         self._unsent = messages.LiveMoveWord()
         self._received, self._has_unsent = asyncio.Event(), asyncio.Event()
         self._clock = asyncio.get_running_loop().time
-        self._deadline = self._clock() + _FIRST_WORD_S
-        self._problem = _NOT_SET_UP
-        """The explanation to give if no message ever arrives."""
+        self._link_state = _LinkState.SETTING_UP
+        self._link_error = ""
+        """Why the link's state is FAILED."""
+        self._waiting_since_s = self._clock()
+        """When the wait for the first message began. It begins again when the first attempt has set up the link."""
+        self._last_message_at_s: float | None = None
 
     def say(self, **fields: Any) -> None:
         """Send these fields of `LiveMoveWord` to the other host."""
@@ -85,26 +98,44 @@ class Line:
             raise InstanceFailed(
                 reason, f"the {'old' if self.move.incoming else 'new'} host says: {self.heard.message}"
             )
-        is_setting_up = self._problem == _NOT_SET_UP
-        awaits_first_connection = self.move.incoming and not self.heard.stage and self._problem == _UNANSWERED
-        grace_s = _BUSY_S if awaits_first_connection or is_setting_up else 0
-        if self._clock() > self._deadline + grace_s:
+        if self._clock() > self._message_due_s() + self._grace_s():
             if self.heard.stage:
                 raise InstanceFailed("link-lost", f"the other host was silent for {SILENCE_TIMEOUT_S} s: try again")
-            raise InstanceFailed("no-link", f"the hosts do not reach each other: {self._problem}")
+            raise InstanceFailed("no-link", f"the hosts do not reach each other: {self._explain_no_link()}")
 
     async def run(self) -> None:
         """Send and receive messages, until cancelled."""
         while True:
             try:
                 async with self._link.to_peer(self.move):
-                    if self._problem == _NOT_SET_UP:  # the link is up for the first time
-                        self._deadline = self._clock() + _FIRST_WORD_S
-                    self._problem = _UNANSWERED
+                    if self._link_state is _LinkState.SETTING_UP:
+                        self._waiting_since_s = self._clock()
+                    self._link_state = _LinkState.UP
                     await (self._listen() if self.move.incoming else self._dial())
             except (InstanceFailed, OSError) as error:
-                self._problem = str(error)
+                self._link_state, self._link_error = _LinkState.FAILED, str(error)
                 await asyncio.sleep(_REPEAT_S)
+
+    def _message_due_s(self) -> float:
+        """Return the time by which the other host's next message should arrive."""
+        if self._last_message_at_s is None:
+            return self._waiting_since_s + _FIRST_WORD_S
+        return self._last_message_at_s + SILENCE_TIMEOUT_S
+
+    def _grace_s(self) -> float:
+        """Return the extra time for the steps at which a loaded host is slow."""
+        is_setting_up = self._link_state is _LinkState.SETTING_UP
+        awaits_first_connection = self.move.incoming and not self.heard.stage and self._link_state is _LinkState.UP
+        return _BUSY_S if is_setting_up or awaits_first_connection else 0
+
+    def _explain_no_link(self) -> str:
+        match self._link_state:
+            case _LinkState.SETTING_UP:
+                return _SLOW_SETUP
+            case _LinkState.UP:
+                return _UNANSWERED
+            case _LinkState.FAILED:
+                return self._link_error
 
     async def _listen(self) -> None:
         connections: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue(1)
@@ -132,7 +163,7 @@ class Line:
                 async with asyncio.timeout(timeout_s):
                     connection = await self._link.dial(self.ends, WORDS_PORT)
                 await self._serve_connection(*connection)
-            await asyncio.sleep(_REDIAL_S if self._clock() < self._deadline else _REPEAT_S)
+            await asyncio.sleep(_REDIAL_S if self._clock() < self._message_due_s() else _REPEAT_S)
 
     async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._unsent.CopyFrom(self.said)
@@ -159,7 +190,7 @@ class Line:
                 message = messages.LiveMoveWord.FromString(await reader.readexactly(size))
             message.DiscardUnknownFields()
             _replace_fields(self.heard, message)
-            self._deadline = self._clock() + SILENCE_TIMEOUT_S
+            self._last_message_at_s = self._clock()
             self._received.set()
             if message.stage:
                 self._changed()
