@@ -44,15 +44,21 @@ async def sync_macs_with_specs(
     """Add MAC addresses to new specs, and record those of adopted ones. Call it before the specs are stored."""
     for item in items:
         spec, old = item.entry, before.get(item.entry.instance_id)
-        if spec.state == messages.INSTANCE_STATE_DELETED:
-            if old is not None and imports.is_unfinished(old.entry):
-                # The import was abandoned, so drop its bindings. The upstream still routes the address to the original
-                # VM, which may be on another server.
-                await stored.delete_imported(transaction, blocks.public_leases(old.entry), import_id=spec.instance_id)
+        is_deleted = spec.state == messages.INSTANCE_STATE_DELETED
+        is_new_version = old is None or spec.changed_at_ms != old.entry.changed_at_ms
+        if is_deleted:
+            await _unbind_abandoned_import(transaction, old)
         elif item.adopted:
             await _adopt(transaction, spec, old, node_id=node_id)
-        elif old is None or spec.changed_at_ms != old.entry.changed_at_ms:
+        elif is_new_version:
             await refresh(transaction, spec)
+
+
+async def _unbind_abandoned_import(transaction: Transaction, deleted: Instance | None) -> None:
+    """Drop the bindings of an unfinished import. The upstream still routes to the original VM, on whatever server."""
+    if deleted is not None and imports.is_unfinished(deleted.entry):
+        leases = blocks.public_leases(deleted.entry)
+        await stored.delete_imported(transaction, leases, import_id=deleted.entry.instance_id)
 
 
 async def refresh(queries: Queries, entry: messages.InstanceSpec) -> None:
@@ -75,30 +81,37 @@ async def _adopt(transaction: Transaction, spec: messages.InstanceSpec, old: Ins
         return
     leases = blocks.public_leases(spec)
     known = await stored.get(transaction, leases)
-    # Trust the report only after a database restore. Never trust a copy that a migration or recovery has left behind,
-    # because its spec may list an address that another host has now.
-    # `doubts` are the topics that no operator has confirmed since the last restore.
-    is_trusted = not spec.left_over and recovery.Topic.CHANGES in await recovery.doubts(transaction)
-    if is_trusted:
+    reported = [Binding(lease, mac, node_id) for lease, mac in reported_macs.items() if lease in leases]
+    if await _is_report_trusted(transaction, spec):
         removed = [lease for lease in known if lease in previous_macs and lease not in reported_macs]
         await stored.delete(transaction, removed)
-        accepted = set(leases)
+        await _overwrite_bindings(transaction, reported, known, node_id=node_id)
     else:
-        elsewhere = {use.prefix for use in await address_uses.lasting(transaction, leases) if use.node_id != node_id}
-        accepted = set(leases) - known.keys() - elsewhere
-    bound_to_any_host = {lease for lease, binding in known.items() if not binding.node_id}
-    found = [
-        Binding(lease, mac, "" if lease in bound_to_any_host else node_id)
-        for lease, mac in reported_macs.items()
-        if lease in accepted
-    ]
-    await stored.put(transaction, found)
-    if is_trusted and (bound := {binding.mac_address for binding in found if binding.node_id}):
-        # A MAC address has one host, so its other IP addresses have moved too.
-        await stored.put(
-            transaction,
-            [binding._replace(node_id=node_id) for binding in await stored.list_by_mac_addresses(transaction, bound)],
-        )
+        used_elsewhere = {
+            use.prefix for use in await address_uses.lasting(transaction, leases) if use.node_id != node_id
+        }
+        taken = known.keys() | used_elsewhere
+        await stored.put(transaction, [binding for binding in reported if binding.address not in taken])
+
+
+async def _is_report_trusted(queries: Queries, spec: messages.InstanceSpec) -> bool:
+    """Return whether the database was restored, and no operator has confirmed yet that the lost changes are back."""
+    # Never trust a copy that a migration or recovery has left behind: it may list an address that another host has now.
+    return not spec.left_over and recovery.Topic.CHANGES in await recovery.doubts(queries)
+
+
+async def _overwrite_bindings(
+    transaction: Transaction, reported: Sequence[Binding], known: Mapping[Lease, Binding], *, node_id: str
+) -> None:
+    """Store a trusted host's bindings. A spec names no host, so an address that allowed any host still does."""
+    for_any_host = {lease for lease, binding in known.items() if not binding.node_id}
+    bindings = [binding._replace(node_id="") if binding.address in for_any_host else binding for binding in reported]
+    await stored.put(transaction, bindings)
+    if macs_on_host := {binding.mac_address for binding in bindings if binding.node_id}:
+        # All IP addresses of a MAC address have one host. That includes an address that allowed any host until now,
+        # because only a MAC address with a single IP address may do so.
+        sharing = await stored.list_by_mac_addresses(transaction, macs_on_host)
+        await stored.put(transaction, [binding._replace(node_id=node_id) for binding in sharing])
 
 
 async def restrict_to_accepted_hosts(queries: Queries, needed: Demand, leases: Iterable[Lease]) -> Demand:
@@ -106,19 +119,20 @@ async def restrict_to_accepted_hosts(queries: Queries, needed: Demand, leases: I
     if not (found := (await stored.get(queries, leases)).values()):
         return needed
     needed = replace(needed, capabilities=(*needed.capabilities, CAPABILITY))
-    one_per_host = list({binding.node_id: binding for binding in found if binding.node_id}.values())
-    if not one_per_host:
+    binding_by_host = {binding.node_id: binding for binding in found if binding.node_id}
+    if not binding_by_host:
         return needed
-    # Each item is the reason for a restriction, and the hosts that it allows.
-    only = [(placement.MAC_ADDRESS, frozenset([binding.node_id])) for binding in one_per_host]
-    # `way_out` is the advice on how to move a binding to another host.
-    why = f"{', and '.join(map(str, one_per_host[:2]))}: {one_per_host[0].way_out}"
-    return replace(needed, only=(*needed.only, *only), mac_address_limit=why)
+    # A host must pass every restriction, so bindings to two different hosts leave none.
+    restrictions = [(placement.MAC_ADDRESS, frozenset([node_id])) for node_id in binding_by_host]
+    examples = list(binding_by_host.values())[:2]
+    problem, fix = ", and ".join(map(str, examples)), examples[0].way_out
+    return replace(needed, only=(*needed.only, *restrictions), mac_address_limit=f"{problem}: {fix}")
 
 
 def exclude_bound_addresses(network: Network, bindings: Iterable[Binding]) -> Network:
     """Return a network that does not give out these addresses."""
-    return replace(network, foreign=addresses.merge_ranges(addresses.span_of(binding.address) for binding in bindings))
+    excluded_ranges = addresses.merge_ranges(addresses.span_of(binding.address) for binding in bindings)
+    return replace(network, foreign=excluded_ranges)
 
 
 async def limit_to_usable_addresses(queries: Queries, network: Network, node_ids: Collection[str]) -> Network:
