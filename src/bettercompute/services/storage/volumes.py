@@ -69,6 +69,7 @@ async def create(
         if size_bytes < (least_bytes := source.disk_bytes or 0):
             problem = f"a volume of {format_size(size_bytes)} is smaller than image {image}"
             raise refuse(Reason.BAD_REQUEST, problem, fix=f"give it {format_size(least_bytes)} or more")
+    # Without an explicit `pool`, take the instance's, or else the plan's, or else the only one.
     if instance is not None:
         instance = await rows.hold(transaction, instance)
         _check_accepts_volumes(instance)
@@ -78,13 +79,11 @@ async def create(
     await stored.lock_pools(transaction)
     pool = pool or await _only_pool(transaction, customer, is_customer=asker.is_customer)
     await _check_scanned(transaction, pool)
+
     name = name or await _derive_name(asker, transaction, labelled.title, owner=owner)
     await _check_name_is_free(transaction, name, owner=owner)
-    if asker.is_customer:
-        await shop_orders.check_may_buy_storage(transaction, customer, instance.entry if instance else None)
-    await _check_quota(asker, transaction, customer, size_bytes)
-    if asker.acts_for_customer and customer is not None:
-        await _check_customer_limits(transaction, pool, customer)
+    await _check_may_add_volume(asker, transaction, customer, instance, pool=pool, size_bytes=size_bytes)
+
     await disks.reserve(transaction, pool, size_bytes)
     volume_id = _new_id(asker)
     disk_id = await disks.add(
@@ -126,8 +125,7 @@ async def attach(
 
     async def edit(transaction: Transaction, spec: messages.InstanceSpec, current: Instance) -> None:
         changes.check_usable(spec, current.state)
-        # Keep the instance's power state.
-        changes.rewire(spec, current.state)
+        changes.rewire(spec, current.state)  # or else the new spec would start a guest that has shut itself down
         rules.attach(
             spec, current.state, volume_id=volume.volume_id, disk_id=volume.disk_id, size_bytes=volume.size_bytes
         )
@@ -145,12 +143,17 @@ async def attach_as_root_disk(
     """Make a detached volume the root disk of a new instance, whose spec was drafted for it. Return that disk."""
     locked, _ = await _lock_volume(asker, transaction, volume, None)
     await _check_attachable(transaction, locked, name=entry.name, pool=pool)
-    if (locked.size_bytes, locked.system_image) != (volume.size_bytes, volume.system_image):
+    # The spec was drafted from the volume's size and image as they were before the lock.
+    is_draft_outdated = locked.size_bytes != volume.size_bytes or locked.system_image != volume.system_image
+    if is_draft_outdated:
         raise conflict(Code.CHANGED_MEANWHILE, f"volume {volume.name} has just been changed", "try again")
     await pool_disks.change(transaction, [locked.disk_id], instance_id=entry.instance_id)
     await _bill_and_announce(asker, transaction, locked.volume_id, "attach")
     return messages.PoolDisk(
-        disk_id=locked.disk_id, rebuilds=entry.rebuilds, filled=not locked.awaits_image, standalone=True
+        disk_id=locked.disk_id,
+        rebuilds=entry.rebuilds,
+        filled=not locked.awaits_image,  # the host copies an OS image only into a disk that is not filled
+        standalone=True,
     )
 
 
@@ -303,7 +306,8 @@ async def _lock_with_instance(
     """Lock a volume, and return it with the instance whose spec lists it, if any."""
     last_instance = await instances.get(transaction, volume.instance_id) if volume.instance_id else None
     locked, instance = await _lock_volume(caller, transaction, volume, last_instance)
-    if locked.instance_id not in ("", volume.instance_id):
+    has_another_instance = bool(locked.instance_id) and locked.instance_id != volume.instance_id
+    if has_another_instance:  # whose host is not locked
         raise conflict(Code.CHANGED_MEANWHILE, f"volume {volume.name} has just been attached", "try again")
     if instance is not None and is_in_instance_spec(locked, instance):
         return locked, instance
@@ -319,8 +323,7 @@ async def _edit_instance_spec(
     apply: Callable[[messages.InstanceSpec, State], None],
 ) -> None:
     async def edit(_: Transaction, spec: messages.InstanceSpec, current: Instance) -> None:
-        # Keep the instance's power state.
-        changes.rewire(spec, current.state)
+        changes.rewire(spec, current.state)  # or else the new spec would start a guest that has shut itself down
         apply(spec, current.state)
 
     await editing.change(caller, transaction, instance, edit, verb=f"{verb}-volume", details={"volume": volume.name})
@@ -389,10 +392,29 @@ async def _check_name_is_free(queries: Queries, name: str, *, owner: str) -> Non
 
 
 def _check_data_available(volume: Volume) -> None:
-    if volume.problem == disks.ALREADY_REMOVED_MESSAGE:
+    """Refuse an undeleted volume whose data is not back from the pool's trash."""
+    was_undeleted_too_late = volume.problem == disks.ALREADY_REMOVED_MESSAGE
+    if was_undeleted_too_late:
         raise conflict(Code.WRONG_STATE, f"the data of volume {volume.name} is lost", "delete it")
     if volume.is_returning:
         raise conflict(Code.WRONG_STATE, f"volume {volume.name} is still being undeleted", "wait until it is detached")
+
+
+async def _check_may_add_volume(
+    caller: Asker,
+    transaction: Transaction,
+    customer: Customer | None,
+    instance: Instance | None,
+    *,
+    pool: str,
+    size_bytes: int,
+) -> None:
+    """Refuse a volume that the customer may not buy, or that exceeds its quota or the limits on volumes."""
+    if caller.is_customer:
+        await shop_orders.check_may_buy_storage(transaction, customer, instance.entry if instance else None)
+    await _check_quota(caller, transaction, customer, size_bytes)
+    if caller.acts_for_customer and customer is not None:
+        await _check_customer_limits(transaction, pool, customer)
 
 
 async def _check_quota(caller: Asker, transaction: Transaction, customer: Customer | None, more_bytes: int) -> None:
