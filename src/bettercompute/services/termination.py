@@ -81,18 +81,14 @@ async def request(asker: Asker, transaction: Transaction, name: str, *, keep_bac
     Repeating the request also resumes a termination that is on hold.
     """
     context = asker.context
-    is_shop = asker.owner_prefix is not None
-    # `TERMINATOR` marks a termination by staff. Unlike a mere suspension, it lets the account's backups expire.
-    by = asker.name if is_shop else accounts.TERMINATOR + asker.name
-    await accounts.suspend(
-        context, transaction, name, why=asker.why or _WHY, asked_by=by, is_shop=is_shop, terminates=True
-    )
-    vms = await instances.get_many(transaction, await customers.live_instances(transaction, name))
-    for vm in vms:
+    await _suspend(asker, transaction, name)
+    for vm in await instances.get_many(transaction, await customers.live_instances(transaction, name)):
         await _check_deletable(transaction, vm)
-    earlier = await _end_unfinished(transaction, name)
-    running_wipe_id = earlier.wipe_id if await rollouts.is_open(transaction, earlier.wipe_id) else ""
-    wipe_id = running_wipe_id or await _wipe_machines(asker, transaction, name)
+    earlier = await _supersede_unfinished(transaction, name)
+    if await rollouts.is_open(transaction, earlier.wipe_id):
+        wipe_id = earlier.wipe_id
+    else:
+        wipe_id = await _wipe_machines(asker, transaction, name)
     data = TerminationData(customer_prefix=asker.owner_prefix, wipe_id=wipe_id)
     await customers.expire_backups(transaction, name, days=keep_backups_days)
     details = {"keep_backups_days": keep_backups_days}
@@ -111,8 +107,11 @@ async def request(asker: Asker, transaction: Transaction, name: str, *, keep_bac
 
 
 async def cancel(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> None:
-    """Stop a locked account's termination, so that it keeps what is left. A wipe that has begun continues."""
-    earlier = await _end_unfinished(transaction, name)
+    """Stop a termination, so that the account keeps what is left. The caller has locked the customer.
+
+    The wipe of the rented machines is cancelled too, but a machine whose wipe has begun is still wiped.
+    """
+    earlier = await _supersede_unfinished(transaction, name)
     await rollouts.cancel_if_open(context, transaction, earlier.wipe_id, asked_by=asked_by)
 
 
@@ -152,16 +151,32 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
     if not await customers.is_suspended(transaction, customer_name_of(workflow)):
         await instance_workflows.supersede(transaction, workflow.subject)
         return False
-    current, verdict = await engine.check_may_proceed(transaction, workflow)
-    if verdict is None:  # nothing stands in the way
+    current, objection = await engine.check_may_proceed(transaction, workflow)
+    if objection is None:
         return await _advance(context, transaction, current)
-    # Put the termination on hold. If its token was revoked, the request may have come from a thief. If the database was
-    # restored, the customer may have paid since the backup.
-    cause, _, _ = verdict.message.partition(": ")
-    message = f"it is held, because {cause}: terminate the account again, or resume it"
-    if (on_hold := replace(current, reason=verdict.reason, message=message)) != current:
-        await instance_workflows.update(transaction, on_hold)
+    await _put_on_hold(transaction, current, reason=objection.reason, explanation=objection.message)
     return False
+
+
+async def _suspend(asker: Asker, transaction: Transaction, name: str) -> None:
+    is_shop = asker.owner_prefix is not None
+    # `TERMINATOR` marks a termination by staff. Unlike a mere suspension, it lets the account's backups expire.
+    asked_by = asker.name if is_shop else accounts.TERMINATOR + asker.name
+    await accounts.suspend(
+        asker.context, transaction, name, why=asker.why or _WHY, asked_by=asked_by, is_shop=is_shop, terminates=True
+    )
+
+
+async def _put_on_hold(transaction: Transaction, workflow: Workflow, *, reason: str, explanation: str) -> None:
+    """Delete nothing more until a person decides.
+
+    If the request's token was revoked, it may have come from a thief. If the database was restored, the customer may
+    have paid since the backup.
+    """
+    cause, _, _general_fix = explanation.partition(": ")
+    message = f"it is held, because {cause}: terminate the account again, or resume it"
+    if (on_hold := replace(workflow, reason=reason, message=message)) != workflow:
+        await instance_workflows.update(transaction, on_hold)
 
 
 async def _advance(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> bool:
@@ -236,15 +251,15 @@ async def _attempt_batch(transaction: Transaction, batch: Sequence[_Deletion]) -
 
 
 async def _attempt(transaction: Transaction, deletion: _Deletion) -> Refused | None:
-    """Run a deletion under a savepoint. If it is refused, undo it and return the refusal."""
-    await capacity.begin_attempt(transaction)
+    """Run a deletion. If it is refused, undo only that deletion and return the refusal."""
+    await capacity.begin_attempt(transaction)  # sets an SQL savepoint
+    refusal = None
     try:
         await deletion.run(transaction)
     except Refused as refused:
-        await capacity.end_attempt(transaction, keep=False)
-        return refused
-    await capacity.end_attempt(transaction, keep=True)
-    return None
+        refusal = refused
+    await capacity.end_attempt(transaction, keep=refusal is None)
+    return refusal
 
 
 async def _check_deletable(queries: Queries, vm: Instance) -> None:
@@ -277,7 +292,7 @@ async def _wipe_machines(caller: Asker, transaction: Transaction, name: str) -> 
     return await rollouts.begin_within(caller.context, transaction, wipe)
 
 
-async def _end_unfinished(transaction: Transaction, name: str) -> TerminationData:
+async def _supersede_unfinished(transaction: Transaction, name: str) -> TerminationData:
     """End a locked customer's unfinished termination, and return its data."""
     if (earlier := (await find_unfinished(transaction, [name])).get(name)) is None:
         return TerminationData()
