@@ -13,7 +13,7 @@ from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
 from ipaddress import IPv4Network
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple
 
 from bettercompute.errors import Refused, Unavailable
 from bettercompute.rollouts.workflows import WorkflowState
@@ -50,11 +50,19 @@ __all__: list[str] = []
 
 TYPE: Final = "termination"
 _OVERDUE_MS: Final = 6 * 3_600_000
-# The limit for each kind of resource in one step. Their hosts stay locked until the step ends.
+# The size of a batch. A step deletes at most one batch of each kind of resource, because their hosts stay locked until
+# the step ends.
 _THINGS_MAX: Final = 20
+# How many resources of one kind a step searches for one that it can delete.
+_LISTED_MAX: Final = 10_000
 _BEFORE_FIRST_ADDRESS: Final = IPv4Network("0.0.0.0/32")
 _WHY: Final = "the account was terminated"
-_Deletion: TypeAlias = Callable[[Transaction], Awaitable[object]]
+
+
+class _Deletion(NamedTuple):
+    run: Callable[[Transaction], Awaitable[object]]
+    node_id: str = ""
+    """The host to lock before any deletion of its batch runs. Empty: none."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,18 +81,14 @@ async def request(asker: Asker, transaction: Transaction, name: str, *, keep_bac
     Repeating the request also resumes a termination that is on hold.
     """
     context = asker.context
-    is_shop = asker.owner_prefix is not None
-    # `TERMINATOR` marks a termination by staff. Unlike a mere suspension, it lets the account's backups expire.
-    by = asker.name if is_shop else accounts.TERMINATOR + asker.name
-    await accounts.suspend(
-        context, transaction, name, why=asker.why or _WHY, asked_by=by, is_shop=is_shop, terminates=True
-    )
-    vms = await instances.get_many(transaction, await customers.live_instances(transaction, name))
-    for vm in vms:
+    await _suspend(asker, transaction, name)
+    for vm in await instances.get_many(transaction, await customers.live_instances(transaction, name)):
         await _check_deletable(transaction, vm)
-    earlier = await _end_unfinished(transaction, name)
-    running_wipe_id = earlier.wipe_id if await rollouts.is_open(transaction, earlier.wipe_id) else ""
-    wipe_id = running_wipe_id or await _wipe_machines(asker, transaction, name)
+    earlier = await _supersede_unfinished(transaction, name)
+    if await rollouts.is_open(transaction, earlier.wipe_id):
+        wipe_id = earlier.wipe_id
+    else:
+        wipe_id = await _wipe_machines(asker, transaction, name)
     data = TerminationData(customer_prefix=asker.owner_prefix, wipe_id=wipe_id)
     await customers.expire_backups(transaction, name, days=keep_backups_days)
     details = {"keep_backups_days": keep_backups_days}
@@ -103,8 +107,11 @@ async def request(asker: Asker, transaction: Transaction, name: str, *, keep_bac
 
 
 async def cancel(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> None:
-    """Stop a locked account's termination, so that it keeps what is left. A wipe that has begun continues."""
-    earlier = await _end_unfinished(transaction, name)
+    """Stop a termination, so that the account keeps what is left. The caller has locked the customer.
+
+    The wipe of the rented machines is cancelled too, but a machine whose wipe has begun is still wiped.
+    """
+    earlier = await _supersede_unfinished(transaction, name)
     await rollouts.cancel_if_open(context, transaction, earlier.wipe_id, asked_by=asked_by)
 
 
@@ -144,16 +151,32 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
     if not await customers.is_suspended(transaction, customer_name_of(workflow)):
         await instance_workflows.supersede(transaction, workflow.subject)
         return False
-    current, verdict = await engine.check_may_proceed(transaction, workflow)
-    if verdict is None:  # nothing stands in the way
+    current, objection = await engine.check_may_proceed(transaction, workflow)
+    if objection is None:
         return await _advance(context, transaction, current)
-    # Put the termination on hold. If its token was revoked, the request may have come from a thief. If the database was
-    # restored, the customer may have paid since the backup.
-    cause, _, _ = verdict.message.partition(": ")
-    message = f"it is held, because {cause}: terminate the account again, or resume it"
-    if (on_hold := replace(current, reason=verdict.reason, message=message)) != current:
-        await instance_workflows.update(transaction, on_hold)
+    await _put_on_hold(transaction, current, reason=objection.reason, explanation=objection.message)
     return False
+
+
+async def _suspend(asker: Asker, transaction: Transaction, name: str) -> None:
+    is_shop = asker.owner_prefix is not None
+    # `TERMINATOR` marks a termination by staff. Unlike a mere suspension, it lets the account's backups expire.
+    asked_by = asker.name if is_shop else accounts.TERMINATOR + asker.name
+    await accounts.suspend(
+        asker.context, transaction, name, why=asker.why or _WHY, asked_by=asked_by, is_shop=is_shop, terminates=True
+    )
+
+
+async def _put_on_hold(transaction: Transaction, workflow: Workflow, *, reason: str, explanation: str) -> None:
+    """Delete nothing more until a person decides.
+
+    If the request's token was revoked, it may have come from a thief. If the database was restored, the customer may
+    have paid since the backup.
+    """
+    cause, _, _general_fix = explanation.partition(": ")
+    message = f"it is held, because {cause}: terminate the account again, or resume it"
+    if (on_hold := replace(workflow, reason=reason, message=message)) != workflow:
+        await instance_workflows.update(transaction, on_hold)
 
 
 async def _advance(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> bool:
@@ -162,11 +185,15 @@ async def _advance(context: ServiceContext, transaction: Transaction, workflow: 
     caller = Asker(context=context, name=workflow.asked_by, owner_prefix=data.customer_prefix, why=_WHY)
     obstacles: list[str] = []
     has_deleted = False
-    async for deletion in _deletions(caller, transaction, name):
-        if refused := await _attempt(transaction, deletion):
-            obstacles.append(refused.problem)
-        else:
-            has_deleted = True
+    async for deletions in _deletions_by_kind(caller, transaction, name):
+        while batch := deletions[:_THINGS_MAX]:
+            del deletions[:_THINGS_MAX]
+            refusals = await _attempt_batch(transaction, batch)
+            obstacles += [refused.problem for refused in refusals]
+            has_deleted |= len(refusals) < len(batch)
+            # A step that has deleted something holds locks, so it leaves further batches to the next step.
+            if has_deleted:
+                break
     owned = await customers.belongings(transaction, name)
     if left := [f"{kind} ({count:,})" for kind, count in owned.items() if count and kind != "backups"]:
         wipe = [f"rollout {data.wipe_id} wipes the machines"] if owned["machines"] and data.wipe_id else []
@@ -179,43 +206,60 @@ async def _advance(context: ServiceContext, transaction: Transaction, workflow: 
     return has_deleted
 
 
-async def _deletions(caller: Asker, transaction: Transaction, name: str) -> AsyncIterator[_Deletion]:
-    """Yield a call that deletes each resource, dependents first. Each kind is read after the earlier calls ran."""
-    context, size = caller.context, _THINGS_MAX
+async def _deletions_by_kind(caller: Asker, transaction: Transaction, name: str) -> AsyncIterator[list[_Deletion]]:
+    """Yield the deletions of each kind of resource, dependents first. Each kind is read after the earlier ones ran."""
+    context, size = caller.context, _LISTED_MAX
     vms = await instances.get_many(transaction, (await customers.live_instances(transaction, name))[:size])
-    await capacity.lock(transaction, node_ids=sorted({vm.node_id for vm in vms}))
-    for vm in vms:
-        yield partial(lifecycle.change, caller, instance=vm, verb="delete")
-    booking_ids = await customers.live_bookings(transaction, name, page_size=size)
-    for booking in await stored_bookings.get_many(transaction, booking_ids):
-        yield partial(_end_booking, caller, booking=booking)
-    for address in await stored_floating.page(transaction, owner=name, after=_BEFORE_FIRST_ADDRESS, page_size=size):
-        if not address.removing:
-            yield partial(floating_addresses.remove, caller, address=address)
-    for router in await stored_routers.page(transaction, owner=name, page_size=size):
-        yield partial(routers.detach_and_remove, caller, router=router)
-    for reservation in await stored_reserved.page(transaction, owner=name, after="", page_size=size):
-        yield partial(reserved_addresses.remove, caller, reservation=reservation)
-    for network in await stored_networks.page(transaction, owner=name, after="", page_size=size):
-        yield partial(private_networks.remove, context, network=network, removed_by=caller.name)
-    for volume in await stored_volumes.page(transaction, owner=name, after="", page_size=size):
-        yield partial(volumes.delete, caller, volume=volume)
-    for image in await stored_images.list_page(
+    yield [_Deletion(partial(lifecycle.change, caller, instance=vm, verb="delete"), vm.node_id) for vm in vms]
+
+    booked = await stored_bookings.get_many(
+        transaction, await customers.live_bookings(transaction, name, page_size=size)
+    )
+    yield [_Deletion(partial(_end_booking, caller, booking=booking)) for booking in booked]
+
+    addresses = await stored_floating.page(transaction, owner=name, after=_BEFORE_FIRST_ADDRESS, page_size=size)
+    yield [_Deletion(partial(floating_addresses.remove, caller, address=one)) for one in addresses if not one.removing]
+
+    own_routers = await stored_routers.page(transaction, owner=name, page_size=size)
+    yield [_Deletion(partial(routers.detach_and_remove, caller, router=router)) for router in own_routers]
+
+    reservations = await stored_reserved.page(transaction, owner=name, after="", page_size=size)
+    yield [_Deletion(partial(reserved_addresses.remove, caller, reservation=one)) for one in reservations]
+
+    networks = await stored_networks.page(transaction, owner=name, after="", page_size=size)
+    yield [
+        _Deletion(partial(private_networks.remove, context, network=one, removed_by=caller.name)) for one in networks
+    ]
+
+    own_volumes = await stored_volumes.page(transaction, owner=name, after="", page_size=size)
+    yield [_Deletion(partial(volumes.delete, caller, volume=volume)) for volume in own_volumes]
+
+    own_images = await stored_images.list_page(
         transaction, owner=name, owned_by=name, after="", page_size=size, isos=None, backups=False
-    ):
-        yield partial(images.delete, context, name=image.name, removed_by=caller.name)
+    )
+    yield [_Deletion(partial(images.delete, context, name=image.name, removed_by=caller.name)) for image in own_images]
+
+
+async def _attempt_batch(transaction: Transaction, batch: Sequence[_Deletion]) -> list[Refused]:
+    """Attempt each deletion, and return the refusals. If all are refused, release the hosts' locks again."""
+    await capacity.begin_attempt(transaction)
+    if node_ids := sorted({deletion.node_id for deletion in batch if deletion.node_id}):
+        await capacity.lock(transaction, node_ids=node_ids)
+    refusals = [refused for deletion in batch if (refused := await _attempt(transaction, deletion))]
+    await capacity.end_attempt(transaction, keep=len(refusals) < len(batch))
+    return refusals
 
 
 async def _attempt(transaction: Transaction, deletion: _Deletion) -> Refused | None:
-    """Run a deletion under a savepoint. If it is refused, undo it and return the refusal."""
-    await capacity.begin_attempt(transaction)
+    """Run a deletion. If it is refused, undo only that deletion and return the refusal."""
+    await capacity.begin_attempt(transaction)  # sets an SQL savepoint
+    refusal = None
     try:
-        await deletion(transaction)
+        await deletion.run(transaction)
     except Refused as refused:
-        await capacity.end_attempt(transaction, keep=False)
-        return refused
-    await capacity.end_attempt(transaction, keep=True)
-    return None
+        refusal = refused
+    await capacity.end_attempt(transaction, keep=refusal is None)
+    return refusal
 
 
 async def _check_deletable(queries: Queries, vm: Instance) -> None:
@@ -248,7 +292,7 @@ async def _wipe_machines(caller: Asker, transaction: Transaction, name: str) -> 
     return await rollouts.begin_within(caller.context, transaction, wipe)
 
 
-async def _end_unfinished(transaction: Transaction, name: str) -> TerminationData:
+async def _supersede_unfinished(transaction: Transaction, name: str) -> TerminationData:
     """End a locked customer's unfinished termination, and return its data."""
     if (earlier := (await find_unfinished(transaction, [name])).get(name)) is None:
         return TerminationData()
