@@ -267,6 +267,29 @@ async def test_a_vm_that_is_transferred_out_of_a_termination_takes_no_expiry_alo
     assert await is_kept(shop, backup)
 
 
+async def end_account(shop, days, who):
+    await shop.ask("POST", f"{PATH}/terminate", {"keep_backups_days": days}, who=who)
+
+
+async def end_service(shop, days, who):
+    await shop.ask("DELETE", "instances/app", who=who, keep_backups_days=days)
+
+
+@pytest.mark.parametrize("shops_request", [end_account, end_service])
+@pytest.mark.parametrize("shop_is_first", [True, False])
+async def test_backups_stay_as_long_as_staff_have_asked_whatever_the_shop_sends(
+    shop, backup, shops_request, shop_is_first
+):
+    requests = [(shops_request, 7, "web"), (end_account, 12, "admin")]
+    for request, days, who in requests if shop_is_first else reversed(requests):
+        await request(shop, days, who)
+    await settle(shop)
+    await shop.turn_to(at(10))
+    assert await is_kept(shop, backup)
+    await shop.turn_to(at(15))
+    assert not await is_kept(shop, backup)
+
+
 async def test_the_spending_limit_does_not_keep_expired_backups_on_the_bill(shop, backup):
     await shop.ask("DELETE", "instances/app", who="web", keep_backups_days=7)
     await shop.ask("PATCH", PATH, {"spending_limit": "0", "suspend_at_limit": True})

@@ -175,11 +175,11 @@ SELECT booking_id FROM bookings WHERE owner = :name AND state <> 'ended' AND end
  ORDER BY booking_id LIMIT :page_size;
 
 -- name: customers.expire_backups
--- other: under the row's lock, at a termination; a repeated request keeps the first date
+-- other: under the row's lock, at a termination; of two dates the later one stays, because an expiry cannot be undone
 INSERT INTO backup_expiries (instance_id, expires_at, of_account)
 SELECT instance_id, compute_now() + make_interval(days => :days::integer), true
   FROM instances WHERE owner = :name AND part_of IS NULL
-ON CONFLICT DO NOTHING;
+ON CONFLICT (instance_id) DO UPDATE SET expires_at = greatest(backup_expiries.expires_at, excluded.expires_at);
 
 -- name: customers.was_counted
 -- other: read; whether the ledger has anything of an owner or may get it, or a deleted instance is still listed

@@ -5,10 +5,10 @@
 SELECT DISTINCT customer_prefix FROM api_tokens WHERE customer_prefix IS NOT NULL;
 
 -- name: shop_orders.expire_backups
--- other: with the instance's deletion; a repeated request keeps the first date
+-- other: with the instance's deletion; a repeated request keeps the first date, and an account's later date stays
 INSERT INTO backup_expiries (instance_id, expires_at)
 VALUES (:instance_id, compute_now() + make_interval(days => :days::integer))
-ON CONFLICT (instance_id) DO UPDATE SET expires_at = excluded.expires_at, of_account = false
+ON CONFLICT (instance_id) DO UPDATE SET expires_at = greatest(backup_expiries.expires_at, excluded.expires_at), of_account = false
  WHERE backup_expiries.of_account;
 
 -- name: shop_orders.expired
