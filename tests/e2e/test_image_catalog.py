@@ -203,8 +203,10 @@ def test_a_replacement_keeps_the_description_and_names_what_it_loses(images, tmp
 
     add(80, "--title", "Ours", "--default-user", "admin", "--x86-level", "3", "--mdadm", "--firmware", "uefi")
     said, described = add(81, "--replace")
-    assert ("--mdadm" in said, "--firmware uefi" in said, described) == (True, True, ["Ours", "admin", 3])
+    assert ("--mdadm" in said, images.all()["golden"]["firmware"], described) == (True, "uefi", ["Ours", "admin", 3])
     assert add(81, "--replace", "--title", "", "--x86-level", "1")[1] == ["", "admin", 1]
+    (tmp_path / "bios").write_bytes(b"\xeb\x63\x90".ljust(446, b"\x90") + raw()[446:])
+    assert "--firmware uefi" in images.run("add", "golden", "--file", tmp_path / "bios", "--replace").stderr
 
 
 @pytest.mark.long
@@ -331,3 +333,32 @@ def test_a_checksum_file_may_list_one_name_in_several_folders(images, mirror):
     mirror.files["/v1/SUMS"] = "".join(lines).encode()
     images.run("add", "small", "--url", f"{mirror.url}/v1/small/os.img", "--checksums", f"{mirror.url}/v1/SUMS")
     assert images.on_sale("small") == build(2)
+
+
+@pytest.mark.long
+def test_a_replacement_keeps_the_cpu_level_and_the_firmware(images, mirror):
+    def add(name, number, *options):
+        images.run("add", name, *mirror.publish("/f.qcow2", build(number), checksums="/SUMS"), *options)
+        return images.all()[name]
+
+    add("debian-13", 1, "--x86-level", "3")
+    assert add("debian-13", 2, "--replace")["x86_level"] == 3
+    mirror.publish_catalog("debian-13", build(3))
+    images.run("add", "debian-13", "--mirror", mirror.url, "--replace")
+    assert images.all()["debian-13"]["x86_level"] == 3
+    assert add("debian-13", 4, "--replace", "--x86-level", "2")["x86_level"] == 2
+
+    assert add("windows", 5)["firmware"] == "bios"
+    assert add("windows", 6, "--replace", "--os", "windows")["firmware"] == "uefi"
+    assert add("windows", 7, "--replace")["firmware"] == "uefi"
+    assert add("windows", 8, "--replace", "--firmware", "bios")["firmware"] == "bios"
+    assert add("windows", 9, "--replace", "--os", "windows")["firmware"] == "bios"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("copy", ["--copy", "--no-copy"])
+def test_a_refresh_keeps_the_format_of_a_raw_disk_without_a_boot_sector(images, mirror, copy):
+    images.run("add", "own", *mirror.publish("/f.raw", b"a" * 4096, checksums="/SUMS"), "--format", "raw", copy)
+    mirror.publish("/f.raw", b"b" * 4096, checksums="/SUMS")
+    images.run("refresh")
+    assert images.all()["own"]["sha256"] == hashlib.sha256(b"b" * 4096).hexdigest()

@@ -29,6 +29,7 @@ from bettercompute.errors import Refused, Unavailable
 from bettercompute.vms.images.image_header import HEADER_BYTES
 from bettercompute.vms.images.images import check_url
 from tests.contract.transport.authority import shared_pki
+from tests.hosts.machine import need
 from tests.unit.cli.image_server import image_server
 from tests.unit.vms.images.image_samples import iso, qcow2, raw
 
@@ -269,3 +270,31 @@ async def test_a_host_and_the_command_send_the_same_user_agent(server):
     settings = LogsSettings(allow_http=True, allow_networks=("127.0.0.0/8",))
     async with redirects.get(f"{server.url}/plain", [], settings=settings, name="the URL"):
         assert (server.user_agent, of_the_command.partition("/")[0]) == (of_the_command, "better-compute")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "options",
+    [
+        "-o cluster_size=512",  # its first block of reference counts covers only 128 KiB
+        "-o cluster_size=4k,preallocation=metadata",
+        "-o cluster_size=64k",
+        "-o cluster_size=2M",
+        "-o compat=0.10",
+        "-o extended_l2=on",
+        "-c",
+    ],
+)
+def test_a_local_qcow2_file_is_refused_wherever_it_is_cut_off(tmp_path, options):
+    need("qemu-img")
+    disk, path = tmp_path / "disk.raw", tmp_path / "disk.qcow2"
+    disk.write_bytes(random.Random(1).randbytes((9 << 19) + 1024).hex().encode())
+    subprocess.run(["qemu-img", "convert", "-f", "raw", "-O", "qcow2", *options.split(), disk, path], check=True)
+    with fetch_image(str(path), ExpectedProperties()) as (found, _):
+        assert found.disk_bytes == disk.stat().st_size
+    # QEMU may pad the file after the last byte of the disk.
+    end = len(path.read_bytes().rstrip(b"\0"))
+    for missing_bytes in (1024, 70_000, 1 << 19, end // 2):
+        os.truncate(path, end - missing_bytes)
+        with pytest.raises(Refused, match="is truncated"), fetch_image(str(path), ExpectedProperties()):
+            pass

@@ -47,7 +47,9 @@ class Build:
     format: str = ""
     """Empty: it is detected."""
     firmware: str = ""
-    """Empty: it is detected. If both would do, it is BIOS, or UEFI for Windows."""
+    """Empty: it is detected."""
+    default_firmware: str = "bios"
+    """For a file that both BIOS and UEFI boot, or whose firmware cannot be detected."""
     fields: Mapping[str, Any]
     """The other fields of the request, such as the owner."""
 
@@ -161,6 +163,8 @@ def refresh(client: ApiClient, image: Image) -> tuple[Literal["refreshed", "curr
         checksums=(checksum,),
         source=source_of(url, checksums_url, checksum, catalog_name=source["catalog"]),
         firmware="uefi" if image["firmware"] == "uefi" else "",
+        # A raw disk without a boot sector cannot be detected.
+        format="raw" if image["format"] == "raw" else "",
         fields={key: image[key] for key in ("owner", "mdadm", "title", "default_user", "x86_level")},
     )
     replacement = _publish(client, build, {"replace": True, "if_sha256": image["sha256"]}, refreshed=image)
@@ -227,14 +231,13 @@ def _read_for_hosts(build: Build, expected: ExpectedProperties) -> ImageFile:
 
 def _register(client: ApiClient, build: Build, file: ImageFile, extra_fields: Mapping[str, Any]) -> Image:
     """Create or replace the image in the API, and warn if it may not boot."""
-    default_firmware = "uefi" if build.fields.get("os") else "bios"  # `os` is set only for Windows
     # `only_firmware` is None if both BIOS and UEFI boot the file, or if that is not known.
     request = {
         "name": build.name,
         "sha256": file.sha256,
         "format": file.format,
         "disk_bytes": file.disk_bytes,
-        "firmware": build.firmware or file.only_firmware or default_firmware,
+        "firmware": build.firmware or file.only_firmware or build.default_firmware,
         "source": build.source,
         **build.fields,
         **extra_fields,

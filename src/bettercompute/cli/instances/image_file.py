@@ -31,7 +31,13 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.system import environment
 from bettercompute.text.quantities import format_size
 from bettercompute.vms.images import iso_files
-from bettercompute.vms.images.image_header import HEADER_BYTES, QCOW2_MAGIC, Header, read_header
+from bettercompute.vms.images.image_header import (
+    HEADER_BYTES,
+    QCOW2_MAGIC,
+    Header,
+    check_qcow2_is_complete,
+    read_header,
+)
 
 __all__: list[str] = []
 
@@ -175,6 +181,8 @@ def _describe(read_file: Read, expected: ExpectedProperties, *, file_bytes: int 
     if isinstance(header, str):
         firmware = iso_files.detect_required_firmware(read_file) if header == iso_files.FORMAT else None
         return ImageFile(sha256=sha256, format=header, only_firmware=firmware)
+    if header.format == "qcow2" and file_bytes is not None:
+        check_qcow2_is_complete(read_file, file_bytes=file_bytes)
     return ImageFile(
         sha256=sha256,
         format=header.format,

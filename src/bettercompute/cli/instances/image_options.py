@@ -106,8 +106,15 @@ class AddOptions:
             source=source,
             format=self.format,
             firmware=self.firmware or ("uefi" if entry and entry.firmware == "uefi" else ""),
+            default_firmware=self._default_firmware(existing),
             fields={**catalog_fields, **self.fields},
         )
+
+    def _default_firmware(self, existing: Image | None) -> str:
+        """Return UEFI for an image that becomes Windows, and otherwise the existing image's firmware, or BIOS."""
+        existing = existing or {}
+        becomes_windows = self.fields.get("os") and not existing.get("os")  # `os` is set only for Windows
+        return "uefi" if becomes_windows else existing.get("firmware") or "bios"
 
     def _merged_catalog_fields(self, entry: CatalogEntry, existing: Image | None) -> dict[str, Any]:
         """Return the request fields from a catalog entry, with some values of the existing image taking precedence."""
@@ -117,6 +124,9 @@ class AddOptions:
         for key in kept_keys:
             if key in fields and existing and existing.get(key):
                 fields[key] = existing[key]
+        # The existing CPU level is kept too, unless the catalog's own file needs a higher one.
+        if existing and (level := existing.get("x86_level")):
+            fields["x86_level"] = level if self.url or self.file else max(level, entry.x86_level)
         return fields
 
 

@@ -8,6 +8,7 @@ QEMU's docs/interop/qcow2.txt.
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Literal
 
@@ -27,6 +28,10 @@ _QCOW2_HEADER = struct.Struct(">4xIQ4xIQIIQQI12x")
 _QCOW2_VERSION_3 = struct.Struct(">Q16xI4x")
 # The bits of qcow2's incompatible features.
 _DIRTY, _CORRUPT, _DATA_FILE, _COMPRESSION_TYPE, _EXTENDED_L2 = (1 << bit for bit in range(5))
+# The bits of an entry in qcow2's L1 and L2 tables.
+_OFFSET_MASK, _COMPRESSED, _READS_AS_ZEROS = 0x00FF_FFFF_FFFF_FE00, 1 << 62, 1
+# QEMU opens no image with a larger table.
+_TABLE_BYTES_MAX = 32 << 20
 # An entry of an MBR partition table: the boot flag, the type, the first sector and the number of sectors.
 _PARTITION = struct.Struct("<B3xB3xII")
 _GPT_PROTECTIVE = 0xEE
@@ -91,6 +96,36 @@ def read_header(first_bytes: bytes, *, file_bytes: int, stated_format: str = "")
     return Header(format="raw", disk_bytes=-(-file_bytes // _SECTOR_BYTES) * _SECTOR_BYTES)
 
 
+def check_qcow2_is_complete(read: Callable[[int, int], bytes], *, file_bytes: int) -> None:
+    """Refuse a qcow2 file whose tables point past its end. `read_header` must have accepted the file.
+
+    `read(offset, length)` may reach only the start of the file. The tables beyond that are not checked.
+    """
+    start = read(0, _QCOW2_HEADER.size + _QCOW2_VERSION_3.size)
+    version, _, cluster_bits, disk_bytes, _, l1_entries, l1_at, refcounts_at, refcount_clusters = (
+        _QCOW2_HEADER.unpack_from(start)
+    )
+    features, refcount_order = _QCOW2_VERSION_3.unpack_from(start, _QCOW2_HEADER.size) if version == 3 else (0, 4)
+    cluster_bytes = 1 << cluster_bits
+    # The reference counts also cover internal snapshots, but do not tell how much of the last cluster must be there.
+    blocks = _numbers(read(refcounts_at, min(refcount_clusters << cluster_bits, _TABLE_BYTES_MAX)))
+    for block_at, index in {block_at: index for index, block_at in enumerate(blocks) if block_at}.items():
+        _check_not_truncated(block_at + 1, file_bytes)
+        if used := read(block_at, cluster_bytes).rstrip(b"\0"):
+            last_cluster = (index * cluster_bytes + len(used) - 1) * 8 >> refcount_order
+            _check_not_truncated((last_cluster << cluster_bits) + 1, file_bytes)
+    is_extended = bool(features & _EXTENDED_L2)
+    bytes_per_table = cluster_bytes // (16 if is_extended else 8) * cluster_bytes
+    l1_table = _numbers(read(l1_at, min(8 * l1_entries, _TABLE_BYTES_MAX)))
+    # Each L2 table is read once, however many entries of a damaged file point to it.
+    l2_tables = {entry & _OFFSET_MASK: index for index, entry in enumerate(l1_table) if entry & _OFFSET_MASK}
+    for table_at, index in l2_tables.items():
+        _check_not_truncated(table_at + cluster_bytes, file_bytes)
+        entries, left_bytes = _numbers(read(table_at, cluster_bytes)), disk_bytes - index * bytes_per_table
+        ends = _ends_of_data(entries, cluster_bits=cluster_bits, left_bytes=left_bytes, is_extended=is_extended)
+        _check_not_truncated(max(ends, default=0), file_bytes)
+
+
 def refusal_by_name(file_name: str) -> Refused | None:
     """Return the refusal for a file whose name shows that `read_header` would refuse it."""
     for _, _, endings, name, fix in _OTHER_FILES:
@@ -142,6 +177,25 @@ def _last_used_cluster(data: bytes, refcounts_at: int, *, cluster_bits: int, ref
     used = data[block_at : block_at + (1 << cluster_bits)].rstrip(b"\0") if block_at else b""
     # Each cluster has a reference count of `2 ** refcount_order` bits, so this converts a byte offset to a cluster.
     return max(len(used) - 1, 0) * 8 >> refcount_order
+
+
+def _numbers(table: bytes) -> tuple[int, ...]:
+    return struct.unpack_from(f">{len(table) // 8}Q", table)
+
+
+def _ends_of_data(table: tuple[int, ...], *, cluster_bits: int, left_bytes: int, is_extended: bool) -> Iterator[int]:
+    """Yield the file size that each entry of an L2 table needs. `left_bytes` of the disk begin at its first entry."""
+    cluster_bytes = 1 << cluster_bits
+    # An extended entry has a second number, whose low 32 bits say which of the cluster's 32 parts are in the file.
+    entries = zip(table[::2], table[1::2], strict=False) if is_extended else ((entry, 0xFFFF_FFFF) for entry in table)
+    for index, (entry, bitmap) in enumerate(entries):
+        if entry & _COMPRESSED:
+            # The packed data may end anywhere in its last sector.
+            more_sectors, offset = divmod(entry % _COMPRESSED, 1 << (62 - (cluster_bits - 8)))
+            yield (offset // _SECTOR_BYTES + more_sectors) * _SECTOR_BYTES + 1
+        elif entry & _OFFSET_MASK and not entry & _READS_AS_ZEROS:
+            stored_bytes = (bitmap & 0xFFFF_FFFF).bit_length() * cluster_bytes // 32
+            yield (entry & _OFFSET_MASK) + min(stored_bytes, left_bytes - index * cluster_bytes)
 
 
 def _end_of_partitions(data: bytes) -> int:
