@@ -346,6 +346,66 @@ def test_no_instance_is_deleted_for_a_source_that_has_lost_a_disk(old):
     assert old.vm(vmid)["status"] == "running"
 
 
+def check_is_not_rolled_back(old, vmid, problem):
+    changes, refusal = old.changes(), old.refusal(vmid, "--back")
+    assert (problem in refusal, "may be the only copy" in refusal) == (True, True), refusal
+    assert (old.instance(vmid)["state"], old.changes()) == ("running", changes)
+
+
+@long
+def test_no_instance_is_deleted_for_a_source_whose_disk_was_removed_or_replaced(old):
+    old.add_volume("zfs:vm-100-disk-1", b"database")
+    vmid = old.add({"scsi1": "zfs:vm-100-disk-1"})
+    old.do(vmid, "--finish", "--disk", "16MiB")
+    config, [volume] = old.vm(vmid)["config"], old.instance(vmid)["volumes"]
+    for status in ("running", "stopped"):
+        old.change(vmid, status=status, config={key: config[key] for key in config if key != "scsi1"})
+        check_is_not_rolled_back(old, vmid, volume["volume_id"])
+    old.add_volume("zfs:vm-100-disk-9", size_bytes=MIB)
+    old.change(vmid, config=config | {"scsi0": "zfs:vm-100-disk-9"})
+    check_is_not_rolled_back(old, vmid, "boot disk")
+    # Proxmox gives a new volume the name of a deleted one.
+    old.add_volume("zfs:vm-100-disk-1", b"another file system")
+    old.change(vmid, config=config)
+    check_is_not_rolled_back(old, vmid, volume["volume_id"])
+
+    old.add_volume("nfs:vm-100-disk-5", b"database")  # as after `qm disk move`
+    old.change(vmid, config=config | {"scsi1": "nfs:vm-100-disk-5"})
+    allocation_id = old.instance(vmid)["allocation_id"]
+    assert allocation_id in old.do(vmid, "--back").stderr
+    assert (old.vm(vmid)["status"], old.instance(vmid)) == ("running", None)
+
+
+@long
+def test_a_record_without_fingerprints_still_shows_a_removed_or_blank_disk(old):
+    old.add_volume("zfs:vm-100-disk-1", b"database", size_bytes=3 * MIB + 512)
+    vmid = old.add({"scsi1": "zfs:vm-100-disk-1"})
+    old.do(vmid, "--finish", "--disk", "16MiB")
+    config, path = old.vm(vmid)["config"], records.read(old.instance(vmid)["imported"]["source_uuid"]).path
+    version_6 = {key: value for key, value in json.loads(path.read_text()).items() if key != "disk_fingerprints"}
+    path.write_text(json.dumps(version_6))
+    old.change(vmid, config={key: config[key] for key in config if key != "scsi1"})
+    check_is_not_rolled_back(old, vmid, "volume vol-")
+    old.add_volume("zfs:vm-100-disk-9")
+    old.change(vmid, config=config | {"scsi0": "zfs:vm-100-disk-9"})
+    check_is_not_rolled_back(old, vmid, "boot disk")
+    old.change(vmid, config=config)
+    old.do(vmid, "--back")
+
+
+@long
+def test_an_instance_with_a_new_volume_must_be_deleted_before_the_rollback(old):
+    old.add_volume("zfs:vm-100-disk-1")
+    vmid = old.add({"scsi1": "zfs:vm-100-disk-1"})
+    old.do(vmid, "--finish", "--skip-disk", "scsi1")
+    old.stack.run("instances", "stop", f"web-{vmid}", "--wait", "5m")
+    old.stack.run("instances", "set", f"web-{vmid}", "--volume", "4MiB", "--wait", "5m")
+    assert "was added after the switch" in old.refusal(vmid, "--back")
+    old.stack.run("instances", "delete", f"web-{vmid}", "--wait", "5m")
+    old.do(vmid, "--back")
+    assert old.vm(vmid)["status"] == "running"
+
+
 @long
 def test_a_source_is_not_started_beside_a_successor_of_its_instance(old, tmp_path, monkeypatch):
     vmid = old.add()

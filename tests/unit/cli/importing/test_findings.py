@@ -337,3 +337,26 @@ def test_a_later_review_samples_only_new_disks_and_counts_only_present_ones(node
     for _ in range(2):
         request = review.Review(source, source.describe(DiskChoice()), ImportOptions(), {}, copy_bytes=known).examine()
         assert (request["source_data_bytes"], sample.await_count) == (730, 1)
+
+
+@pytest.mark.parametrize(
+    ("loader", "firmware"),
+    [
+        ("", "bios"),
+        ("<loader secure='no'/>", "bios"),
+        ("<loader type='rom'>/usr/share/seabios/bios-256k.bin</loader>", "bios"),
+        ("<loader type='rom'>/usr/share/qemu/bios.bin</loader>", "bios"),
+        ("<loader>/usr/share/ovmf/OVMF.fd</loader>", "uefi"),
+        ("<loader type='rom'>/usr/share/qemu/OVMF.fd</loader>", "uefi"),
+        ("<loader type='rom'>/usr/share/edk2/x64/bios.bin</loader>", "uefi"),
+        ("<loader type='rom'>/usr/share/edk2/OVMF-with-csm.fd</loader>", None),
+        ("<loader type='rom'>/srv/bios.bin</loader>", None),
+    ],
+)
+def test_a_loader_in_rom_is_recognized_or_needs_the_option(loader, firmware):
+    xml = DOMAIN[: DOMAIN.index("<loader")] + loader + DOMAIN[DOMAIN.index("</os>") :]
+    vm = libvirt_vm(xml.encode())
+    assert ("give --firmware" in said(vm), "os/loader" in said(vm)) == (firmware is None, False)
+    for stated in ("bios", "uefi"):
+        vm = libvirt_domain.describe(libvirt_domain.parse(xml), ImportOptions(firmware=stated).disk_choice)
+        assert (vm.hardware.firmware, "give --firmware" in said(vm)) == (firmware or stated, False)

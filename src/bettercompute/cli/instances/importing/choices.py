@@ -55,6 +55,7 @@ class ImportOptions:
     timeout: int | None = None
     new_tpm: bool = False
     timezone: str | None = None
+    firmware: str | None = None
     create_fields: Mapping[str, Any] = field(default_factory=dict)
     """The other options of `instances create`, by their API field names. They go into the request unchanged."""
 
@@ -63,7 +64,10 @@ class ImportOptions:
         """Which disks and NICs are imported."""
         nics = NicChoice(public=(self.public_nic or "").lower(), join=self.join, addresses=self.address)
         return DiskChoice(
-            skipped=[key.lower() for key in self.skip_disk], boot=(self.boot_disk or "").lower(), nics=nics
+            skipped=[key.lower() for key in self.skip_disk],
+            boot=(self.boot_disk or "").lower(),
+            nics=nics,
+            firmware=self.firmware or "",
         )
 
     @property
@@ -78,6 +82,13 @@ def parse_dropped_features(words: Iterable[str]) -> list[Feature]:
         return [Feature(word.lower().replace("_", "-")) for word in words]
     except ValueError:
         raise typer.BadParameter(f"--drop takes any of {', '.join(Feature)}") from None
+
+
+def parse_firmware(text: str) -> str:
+    """Return the value of `--firmware`."""
+    if text.lower() not in ("bios", "uefi"):
+        raise typer.BadParameter(f"--firmware is bios or uefi, not {shown(text)}")
+    return text.lower()
 
 
 def parse_source(text: str) -> Source:

@@ -142,6 +142,9 @@ def import_vms(
         bool | None,
         typer.Option(help="The upstream has bound its IPv4 addresses to its MAC address: go on using that."),
     ] = None,
+    firmware: Annotated[
+        str | None, _option("bios|uefi", "How a libvirt domain boots whose loader the import does not recognize.")
+    ] = None,
 ) -> None:
     """Import VMs from Proxmox, libvirt or a vzdump archive. Run it as root on their host.
 
@@ -156,7 +159,7 @@ def import_vms(
     """
     # These modules are slow to import, and the other `instances` commands do not need them.
     from bettercompute.cli.instances.importing import batch
-    from bettercompute.cli.instances.importing.choices import ImportOptions, parse_dropped_features
+    from bettercompute.cli.instances.importing.choices import ImportOptions, parse_dropped_features, parse_firmware
     from bettercompute.cli.instances.importing.vm_import import ImportSettings
 
     _check_source_or_list(source, list_file, name=name, address=address, seed=seed)
@@ -226,6 +229,7 @@ def import_vms(
         timeout=timeout,
         new_tpm=new_tpm,
         timezone=timezone,
+        firmware=firmware and parse_firmware(firmware),
     )
     settings = ImportSettings(
         client=ApiClient.from_environment(api),

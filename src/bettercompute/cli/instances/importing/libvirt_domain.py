@@ -36,6 +36,8 @@ _HOST_DEVICES: Final = ("hostdev", "filesystem", "shmem", "interface[@type='host
 _AGENT: Final = "devices/channel/target[@name='org.qemu.guest_agent.0']"
 # libvirt's own filters against spoofing. They are no loss, because our hosts filter every instance alike.
 _ANTI_SPOOFING: Final = re.compile("clean-traffic|no-(mac|ip|ipv6|arp|arp-ip|arp-mac)-spoofing")
+_UEFI_LOADER: Final = re.compile("ovmf|edk2")
+_BIOS_LOADER: Final = re.compile(r"seabios|^/usr/share/qemu[^/]*/bios[^/]*\.bin$|/hvmloader$")
 _SAFE_CEPH_NAME: Final = re.compile(r"[\w./-]+")
 
 
@@ -61,7 +63,8 @@ def describe(domain: Element, choice: DiskChoice) -> SourceVm:
     cds = [key for key, disk in drives.items() if disk.get("device") in ("cdrom", "floppy")]
     all_disks, boot_order = [key for key in drives if key not in cds], _boot_order(drives)
     disks = choice.ordered(all_disks, boot_order=boot_order)
-    is_uefi = _is_uefi(domain)
+    firmware = _firmware(domain) or choice.firmware
+    is_uefi = firmware == "uefi"
     devices = libvirt_devices.read_kept_devices(
         domain, nic=public_nic, disks=[drives[key] for key in disks], further_nics=private_nics
     )
@@ -80,6 +83,7 @@ def describe(domain: Element, choice: DiskChoice) -> SourceVm:
         memory_bytes=parse_number(domain.findtext("memory", "")) << 10,
         cds=[cd for key in cds if key not in choice.skipped and (cd := _drive(key, drives[key])).volume],
         join=roles.join,
+        unknown_loader="" if firmware else domain.findtext("os/loader", "").strip(),
         uefi_variables=_uefi_variables(domain) if is_uefi and NVRAM not in choice.skipped else None,
         # The IPv4 values of the NIC's anti-spoofing filter count as static addresses, its IPv6 values only as allowed.
         addresses=_filter_values(public_nic, "IP"),
@@ -144,8 +148,17 @@ def _boot_order(drives: Mapping[str, Element]) -> list[str]:
     return [bootable[order] for order in sorted(bootable)]
 
 
-def _is_uefi(domain: Element) -> bool:
-    return attribute(domain, "os", "firmware") == "efi" or attribute(domain, "os/loader", "type") == "pflash"
+def _firmware(domain: Element) -> str:
+    """Return `bios` or `uefi`. Empty: it is unknown. A loader in ROM may be either, and only its path tells which."""
+    selected, path = attribute(domain, "os", "firmware"), domain.findtext("os/loader", "").strip().lower()
+    if selected == "efi" or attribute(domain, "os/loader", "type") == "pflash":
+        return "uefi"
+    if selected == "bios" or not path:
+        return "bios"
+    if _UEFI_LOADER.search(path):
+        # With a Compatibility Support Module, OVMF boots guests of both kinds.
+        return "" if "csm" in path else "uefi"
+    return "bios" if _BIOS_LOADER.search(path) else ""
 
 
 def _filter_values(interface: Element, name: str) -> list[str]:

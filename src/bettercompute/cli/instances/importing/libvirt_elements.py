@@ -29,7 +29,7 @@ _HARMLESS: Final = {
     "(.*/)?seclabel(/label|/imagelabel)?": "type|model|relabel",
     "os(/firmware(/feature)?)?": "firmware|name|enabled",
     "os/type": "arch|machine",
-    "os/loader": "readonly|secure|type=pflash|format",
+    "os/loader": "readonly|secure|type=(pflash|rom)|format",
     "os/nvram": "template|templateFormat|type|format",
     "os/(boot|bootmenu|smbios)": "dev=(hd|cdrom)|enable|timeout|mode=(sysinfo|emulate)",
     "features/(smm|vmport)": "state",

@@ -15,7 +15,7 @@ import typer
 
 from bettercompute.cli.durations import parse_duration_ms
 from bettercompute.cli.instances import labels, options
-from bettercompute.cli.instances.importing.choices import ImportOptions, parse_dropped_features
+from bettercompute.cli.instances.importing.choices import ImportOptions, parse_dropped_features, parse_firmware
 from bettercompute.cli.instances.importing.source import refuse_source
 from bettercompute.text import spreadsheets
 from bettercompute.text.quoting import shown
@@ -134,6 +134,7 @@ _READERS: Final[Mapping[str, Callable[[str], Any]]] = {
     **{name: reader for name, (_, reader) in _ORDER.items()},
     **dict.fromkeys(("keep_stopped", "no_check"), _flag),
     "public_nic": str,
+    "firmware": parse_firmware,
 }
 # Maps each accepted column title, normalized, to the name of its option.
 _OPTIONS_BY_TITLE: Final = {

@@ -68,6 +68,8 @@ class ImportRecord:
     """The guest was asked to shut down and still ran at the timeout. It may have obeyed since."""
     kept_addresses: list[str] = field(default_factory=list)
     """The instance's IP addresses at the switch, if they came from the source. The source's disks still have them."""
+    disk_fingerprints: dict[str, str] = field(default_factory=dict)
+    """A fingerprint of each source disk after its shutdown, by the volume id of its copy: see `only_copies`."""
 
     def is_of_another(self, source: Source) -> bool:
         """Return whether it is known to describe another VM that has the source's UUID."""

@@ -70,6 +70,9 @@ class Review:
         vm, choices, hardware = self.vm, self.choices, self.vm.hardware
         self.warnings += vm.warnings
         self._report_lost_features()
+        if vm.unknown_loader:
+            problem = f"its firmware {shown(vm.unknown_loader)} may be a BIOS or UEFI"
+            self.refusals.append(f"{problem}: give --firmware bios or --firmware uefi")
         for setting in vm.sector_size_settings:
             fix = "move the data to a disk with sectors of 512 bytes, and remove that setting"
             self.refusals.append(f"it has a {setting}, and {_OTHER_SECTORS}: {fix}")

@@ -102,6 +102,8 @@ class SourceVm:
     memory_bytes: int
     cds: Sequence[Drive] = ()
     uefi_variables: Drive | None = None
+    unknown_loader: str = ""
+    """The path of its firmware, if neither that path nor `--firmware` tells whether it is a BIOS or UEFI."""
     join: Sequence[str] = ()
     """The private networks that the instance will join, in the form `NETWORK[=ADDRESS]`."""
     addresses: Sequence[str] = ()
@@ -148,11 +150,12 @@ class NicChoice:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DiskChoice:
-    """The options `--skip-disk` and `--boot-disk`, and those for the NICs."""
+    """The options `--skip-disk`, `--boot-disk` and `--firmware`, and those for the NICs."""
 
     skipped: Sequence[str] = ()
     boot: str = ""
     nics: NicChoice = field(default_factory=NicChoice)
+    firmware: str = ""
 
     def ordered(self, keys: Sequence[str], *, boot_order: Sequence[str]) -> list[str]:
         """Return the keys of the disks to import, with the boot disk first."""

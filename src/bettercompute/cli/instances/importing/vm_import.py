@@ -32,6 +32,7 @@ from bettercompute.cli.instances.importing import (
     cutover,
     downtime,
     hangups,
+    only_copies,
     records,
     shared_disks,
     twins,
@@ -226,13 +227,17 @@ class VmImport:
                 return
             vm = source.describe(self._choices.disk_choice)
             way_back.check_no_successor(self._client, vm, record, instance)
-            if instance["state"] not in {"deleting", "deleted"}:
-                way_back.check_source_has_disks(Review(source, vm, self._choices, record.backing_files))
+            has_disks = instance["state"] not in {"deleting", "deleted"}
+            if has_disks:
+                review = Review(source, vm, self._choices, record.backing_files)
+                only_copies.check_source_has_all_disks(review, instance, record.disk_fingerprints)
             self.outcome.way_back = way_back.list_rollback_commands(source, record)
             way_back.roll_back_import(self._client, source, record, wait_ms=self._settings.wait_ms)
             self.outcome.result, self.outcome.way_back = "returned", ()
             state = "is off: start it when you need it" if source.is_off() else "runs again"
             self.outcome.note(f"its instance is deleted, and the original VM {state}")
+            if has_disks and instance["state"] != "importing":
+                self.outcome.note(way_back.describe_deleted_disks(instance))
             for warning in way_back.floating_address_warnings(instance):
                 self.outcome.warn(warning)
             for warning in way_back.unreserved_address_warnings(self._client, record, instance):
@@ -456,6 +461,7 @@ class VmImport:
         record.stays_stopped = review.stays_stopped(record)
         record.came_protected = instance["protected"]  # a rollback may lift only a protection that it has now
         record.switch_began_at_ms = system_world().clock.now_ms()
+        record.disk_fingerprints = {}
         record.kept_addresses = [] if record.has_new_addresses else way_back.list_addresses(instance)
         self._record_switch(record, is_under_way=True)
         try:
@@ -475,6 +481,8 @@ class VmImport:
             with contextlib.ExitStack() as stack:
                 disks = _open_disks(review, stack)
                 with cutover.check_source_stays_off(source, [disk.name for disk in disks.values()]):
+                    record.disk_fingerprints = only_copies.take_fingerprints(list(disks.values()), instance)
+                    record.save()
                     self._copy_pass(review, disks, instance, last=True)
                     self._wait_for(instance, _has_created_disks)
                     if review.disk_users:
@@ -599,7 +607,7 @@ def _bind_record(record: ImportRecord, review: Review, instance: Instance) -> No
         record.shutdown_timed_out = False
     if is_new_instance:
         record.is_switching = record.was_switched = False
-        record.switch_began_at_ms, record.kept_addresses = None, []
+        record.switch_began_at_ms, record.kept_addresses, record.disk_fingerprints = None, [], {}
     record.instance_id = instance["instance_id"]
     for drive in review.vm.hardware.disks:
         record.backing_files |= drive.other_files

@@ -5,19 +5,16 @@ The source starts only when the new host has confirmed that the instance is gone
 
 from __future__ import annotations
 
-import asyncio
 import shlex
 from collections.abc import Iterator, Mapping
 from ipaddress import ip_address
 from typing import Any, Final
 
 from bettercompute.cli.client import ApiClient, path_of
-from bettercompute.cli.disk_sources import size_of_source
 from bettercompute.cli.instances.changes import wait_for_each
 from bettercompute.cli.instances.importing import answers
 from bettercompute.cli.instances.importing.programs import output_of
 from bettercompute.cli.instances.importing.records import ImportRecord
-from bettercompute.cli.instances.importing.review import Review
 from bettercompute.cli.instances.importing.source import Source, SourceVm, refuse_source
 from bettercompute.errors import Refused, Unavailable
 from bettercompute.system import system_world
@@ -46,26 +43,6 @@ def why_may_be_in_service(client: ApiClient, record: ImportRecord, instance: Map
     if probe and instance["state"] == "running" and any(answers.probe_addresses(client, instance).values()):
         return "its guest answers"
     return ""
-
-
-def check_source_has_disks(review: Review) -> None:
-    """Refuse a source that has lost a disk since the switch, as when its storage was cleared or retired."""
-    source = review.source
-    is_archive = not source.way_back(autostart=False)  # only an archive has no rollback commands
-    # An archive's files say nothing about the original VM, and a VM that runs has its disks.
-    if is_archive or not source.is_off():
-        return
-    # A drive with a `fault` cannot have been imported.
-    for drive in (drive for drive in review.vm.hardware.disks if not drive.fault):
-        try:
-            with review.opened(drive) as disk:
-                asyncio.run(size_of_source(disk))
-        except Refused as refusal:
-            raise refuse_source(
-                f"{drive.key} cannot be opened ({refusal.problem}), so the instance may be the only copy",
-                "bring the disk back, repeat the import's --skip-disk and --backing-file, or first delete the instance "
-                "yourself",
-            ) from None
 
 
 def check_no_successor(client: ApiClient, vm: SourceVm, record: ImportRecord, instance: Mapping[str, Any]) -> None:
@@ -131,6 +108,14 @@ def roll_back_import(client: ApiClient, source: Source, record: ImportRecord, *,
     record.is_switching = record.is_locked = record.shutdown_timed_out = False
     record.shutdown_at_ms = record.switch_began_at_ms = None
     record.save()
+
+
+def describe_deleted_disks(instance: Mapping[str, Any]) -> str:
+    """Say where an operator can still get what the guest has written since the switch."""
+    where = f"the trash of {instance['node_id']}, as {instance['allocation_id']}"
+    if instance.get("pool"):
+        where = "`better-compute volumes deleted`"
+    return f"the instance's disks usually stay for a day in {where}"
 
 
 def floating_address_warnings(instance: Mapping[str, Any]) -> Iterator[str]:
