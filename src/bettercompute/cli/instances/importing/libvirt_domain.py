@@ -63,7 +63,7 @@ def describe(domain: Element, choice: DiskChoice) -> SourceVm:
     cds = [key for key, disk in drives.items() if disk.get("device") in ("cdrom", "floppy")]
     all_disks, boot_order = [key for key in drives if key not in cds], _boot_order(drives)
     disks = choice.ordered(all_disks, boot_order=boot_order)
-    firmware = _firmware(domain) or choice.firmware
+    firmware, unknown_loader = _choose_firmware(domain, stated=choice.firmware)
     is_uefi = firmware == "uefi"
     devices = libvirt_devices.read_kept_devices(
         domain, nic=public_nic, disks=[drives[key] for key in disks], further_nics=private_nics
@@ -74,7 +74,7 @@ def describe(domain: Element, choice: DiskChoice) -> SourceVm:
         hardware=Hardware(
             uuid=_uuid(domain),
             mac_address=attribute(public_nic, "mac", "address").lower(),
-            firmware="uefi" if is_uefi else "bios",
+            firmware=firmware,
             devices=devices,
             disks=[_drive(key, drives[key]) for key in disks],
         ),
@@ -83,7 +83,7 @@ def describe(domain: Element, choice: DiskChoice) -> SourceVm:
         memory_bytes=parse_number(domain.findtext("memory", "")) << 10,
         cds=[cd for key in cds if key not in choice.skipped and (cd := _drive(key, drives[key])).volume],
         join=roles.join,
-        unknown_loader="" if firmware else domain.findtext("os/loader", "").strip(),
+        unknown_loader=unknown_loader,
         uefi_variables=_uefi_variables(domain) if is_uefi and NVRAM not in choice.skipped else None,
         # The IPv4 values of the NIC's anti-spoofing filter count as static addresses, its IPv6 values only as allowed.
         addresses=_filter_values(public_nic, "IP"),
@@ -148,7 +148,14 @@ def _boot_order(drives: Mapping[str, Element]) -> list[str]:
     return [bootable[order] for order in sorted(bootable)]
 
 
-def _firmware(domain: Element) -> str:
+def _choose_firmware(domain: Element, *, stated: str) -> tuple[str, str]:
+    """Return the firmware, and the loader's path if that firmware is only a guess. `stated` is `--firmware`."""
+    if firmware := _detect_firmware(domain) or stated:
+        return firmware, ""
+    return "bios", domain.findtext("os/loader", "").strip()
+
+
+def _detect_firmware(domain: Element) -> str:
     """Return `bios` or `uefi`. Empty: it is unknown. A loader in ROM may be either, and only its path tells which."""
     selected, path = attribute(domain, "os", "firmware"), domain.findtext("os/loader", "").strip().lower()
     if selected == "efi" or attribute(domain, "os/loader", "type") == "pflash":
