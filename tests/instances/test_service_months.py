@@ -252,3 +252,78 @@ async def test_a_recovery_keeps_the_counter(shop):
     await shop.sends(key, TB)
     await shop.obeys("h2")
     assert await standing(shop) == (2.5, 2, "02-10")
+
+
+async def transfer(shop, moment_ms, owner, reference, **settings):
+    await shop.turn_to(moment_ms)
+    await shop.ask("POST", f"{VM}/transfer", {"owner": owner, "reference": reference})
+    if settings:
+        await shop.ask("PATCH", VM, settings)
+    await shop.obeys()
+    await shop.check_traffic()
+
+
+@pytest.mark.parametrize("plan", ["two", "slow"])
+async def test_a_vm_that_is_sold_again_has_a_whole_allowance(shop, plan):
+    key = await sell(shop, at(10), plan)
+    await sends(shop, key, 2.5, at(12, 1))
+    await transfer(shop, at(12, 2), "web-8", "vps-2", traffic_reset_day=12)
+    assert (await is_throttled(shop), await standing(shop)) == (False, (0, 2, "02-12"))
+    await sends(shop, key, 0, at(12, 3))
+    await sends(shop, key, 1.5, at(13))
+    assert (await is_throttled(shop), await standing(shop)) == (False, (1.5, 2, "02-12"))
+    await booked(shop, at(1, 2, month=2))
+    await sends(shop, key, 1.5, at(11, month=2))
+    overage = [("01-12", "web-7", "own-month", 5), ("02-11", "web-8", "own-month", 10)]
+    assert await booked(shop, at(1, 2, month=3)) == (overage if plan == "two" else [])
+
+
+async def test_a_vm_that_is_sold_again_and_leaves_the_pool_later_has_its_own_periods(shop):
+    key = await sell(shop, at(10))
+    await sends(shop, key, 2, at(11))
+    await transfer(shop, at(12), "web-8", "vps-2")
+    await shop.turn_to(at(14))
+    await change(shop, traffic_reset_day=15)
+    await sends(shop, key, 0.5, at(2, month=2))
+    assert await standing(shop) == (0.5, 2 * TB * 14 // 31 / TB, "02-15")
+
+
+async def test_a_sale_that_a_restore_has_forgotten_has_a_whole_allowance(shop):
+    key = await sell(shop, at(10))
+    await sends(shop, key, 2, at(11))
+    backup = await back_up(shop)
+    await transfer(shop, at(12), "web-8", "vps-2", traffic_reset_day=12)
+    await backup.restore()
+    await shop.obeys()
+    found = await shop.ask("GET", f"instances/{key}/traffic")
+    assert (found["sent_bytes"], found["allowance_bytes"], found["resets_on"][5:]) == (0, 2 * TB, "02-12")
+
+
+@pytest.mark.parametrize(
+    ("reference", "settings", "expected"),
+    [("vps-1", {"traffic_reset_day": 10}, (1.5, 2, "02-10")), ("vps-2", {}, (0.25, 2, "02-12"))],
+)
+async def test_a_former_customer_gets_its_own_counter_back_or_that_of_the_order(shop, reference, settings, expected):
+    key = await sell(shop, at(10))
+    await sends(shop, key, 1.5, at(11))
+    await transfer(shop, at(12), "web-8", "vps-2", traffic_reset_day=12)
+    await sends(shop, key, 0, at(12, 1))
+    await sends(shop, key, 0.25, at(13))
+    await transfer(shop, at(14), "web-7", reference, **settings)
+    assert await standing(shop) == expected
+    assert await booked(shop, at(1, 2, month=2)) == []
+
+
+async def test_a_purchase_and_a_reset_on_the_day_of_a_sale_ignore_the_former_customers_traffic(shop):
+    key = await sell(shop, at(10), "slow")
+    await sends(shop, key, 2, at(12, 1))
+    await shop.ask("POST", f"{VM}/traffic/reset", {})
+    await transfer(shop, at(12, 2), "web-8", "vps-2", traffic_reset_day=12)
+    await sends(shop, key, 0, at(12, 3))
+    await sends(shop, key, 3, at(12, 4))
+    await change(shop, extra_traffic_bytes=TB)
+    await sends(shop, key, 0.5, at(12, 5))
+    assert await standing(shop) == (2.5, 3, "02-12")
+    await shop.ask("POST", f"{VM}/traffic/reset", {})
+    await sends(shop, key, 0.25, at(12, 6))
+    assert await standing(shop) == (0.25, 3, "02-12")

@@ -4,7 +4,8 @@ Traffic counts against the allowance that applied when it was reported, so later
 
 An instance's *own month* runs from one reset day to the next, such as from the 15th to the 15th. An instance without a
 reset day shares its owner's traffic *pool*, which runs by calendar months. *Overage* is traffic beyond the allowance.
-A `TrafficTermsHistory` is the traffic history of one instance.
+A `TrafficTermsHistory` is the traffic history of one instance. An instance that is sold again has several *services*,
+each with its own periods and counter.
 
 *Extra traffic* is allowance bought on top of the plan's. A *portion* is a `DailyTraffic`: some or all of one day's
 bytes.
@@ -13,7 +14,7 @@ bytes.
 from __future__ import annotations
 
 import calendar
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import date, timedelta
@@ -125,6 +126,50 @@ class TrafficTermsHistory:
         """Return what a period includes under a plan, as of a day."""
         return period.part_of((plan.traffic_bytes or 0) + self.extra_bytes(owner, day, day))
 
+    def service_of(self, owner: str, day: date, portions: Sequence[DailyTraffic]) -> Service:
+        """Return the service that an owner has on a day, with its share of the instance's portions."""
+        return self._service(self._service_number(owner, day), portions)
+
+    def _numbered_terms(self) -> Iterator[tuple[int, TrafficTerms]]:
+        """Yield all terms with the number of their service.
+
+        A new owner whose first terms have a reset day has got the previous owner's order, because any other transfer
+        begins in the pool. A former owner without that order resumes its own service, so it gains no allowance.
+        """
+        numbers: dict[str, int] = {}
+        for index, term in enumerate(self.terms):
+            if index and term.reset_day and self.terms[index - 1].reset_day:
+                numbers[term.owner] = numbers[self.terms[index - 1].owner]
+            yield numbers.setdefault(term.owner, index), term
+
+    def _service_number(self, owner: str, day: date) -> int | None:
+        """Return the number of an owner's service on a day, or of its first one. None: the owner has no terms."""
+        found = None
+        for number, term in self._numbered_terms():
+            if term.owner == owner and (found is None or term.day <= day):
+                found = number
+        return found
+
+    def _service(self, number: int | None, portions: Sequence[DailyTraffic]) -> Service:
+        """Return one service. The byte offsets of its terms leave out what other services sent earlier that day."""
+        own: list[DailyTraffic] = []
+        own_days: set[date] = set()
+        earlier_bytes: Counter[date] = Counter()
+        for portion in portions:
+            owner, day = portion.interval.owner, portion.day
+            if self.has_own_month(owner, day) and self._service_number(owner, day) == number:
+                own.append(portion)
+                own_days.add(day)
+            elif day not in own_days:
+                earlier_bytes[day] += portion.sent_bytes
+        terms = [
+            term._replace(after_bytes=max(term.after_bytes - earlier_bytes[term.day], 0))
+            for term_number, term in self._numbered_terms()
+            if term_number == number
+        ]
+        resets = [reset for reset in self.resets if self._service_number(reset.owner, reset.day) == number]
+        return Service(TrafficTermsHistory(terms, resets), own)
+
     def period_of(self, day: date) -> AllowancePeriod:
         """Return the instance's own month that contains a day. For a day before all of them, return the first."""
         return next(period for period in self.periods() if day < period.resets_on)
@@ -187,15 +232,23 @@ class TrafficTermsHistory:
     def overage_of_month(self, portions: Sequence[DailyTraffic], *, last_day: date) -> Iterator[DailyTraffic]:
         """Yield the overage from the first day of `last_day`'s calendar month through `last_day`."""
         month = last_day.replace(day=1)
-        own = [portion for portion in portions if self.has_own_month(portion.interval.owner, portion.day)]
-        if not own:
-            return
-        for period in self.periods():
-            if period.first_day > last_day:
-                return
-            if period.resets_on > month:
-                overage = self.tally(period, own, last_day=last_day).overage
-                yield from (portion for portion in overage if portion.day >= month)
+        for number in sorted({number for number, term in self._numbered_terms() if term.reset_day}):
+            history, own = self._service(number, portions)
+            if not own:
+                continue
+            for period in history.periods():
+                if period.first_day > last_day:
+                    break
+                if period.resets_on > month:
+                    overage = history.tally(period, own, last_day=last_day).overage
+                    yield from (portion for portion in overage if portion.day >= month)
+
+
+class Service(NamedTuple):
+    """The part of an instance's history and traffic that shares one counter."""
+
+    history: TrafficTermsHistory
+    portions: Sequence[DailyTraffic]
 
 
 def _resets_around(day: date, reset_day: int) -> tuple[date, date]:

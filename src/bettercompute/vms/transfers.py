@@ -43,6 +43,11 @@ def clear_untransferred_fields(entry: InstanceSpec, *, keep_keys: bool) -> None:
     firewalls.remove_firewall_source_rules(entry)  # the next owner may have a firewall of the same name
 
 
+def keeps_order(before: InstanceSpec, *, reference: str) -> bool:
+    """Return whether a transfer with this reference moves the instance's order to another client."""
+    return bool(reference) and reference == before.reference
+
+
 def check(entry: InstanceSpec) -> None:
     """Refuse an instance with something that cannot be transferred, and that a separate request must remove first."""
     imports.check_finished(entry)

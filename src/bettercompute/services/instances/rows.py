@@ -37,6 +37,7 @@ from bettercompute.vms.states import (
     restarts_nothing,
     state_after_transition,
 )
+from bettercompute.vms.transfers import keeps_order
 
 __all__ = ["OUT_OF_STEP", "failure_event", "hold", "write"]
 
@@ -142,6 +143,7 @@ async def _follow_billing(
     visible = [item for key, item in billable.items() if key not in hidden]
     # Store the terms before the intervals. Otherwise an order that a database restore has lost would look like an old
     # order, because its intervals are backdated.
+    await traffic_periods.put_terms(transaction, _pool_terms_of_new_owners(visible, before))
     await traffic_periods.put_terms(transaction, [item.entry for item in visible if _has_traffic_terms(item, before)])
     await metering.follow(transaction, visible, node_id=batch.node_id, before=before)
 
@@ -250,6 +252,20 @@ def _lost_if_given_up(item: Learned, stored: Instance | None) -> Learned:
     if stored.awaits_host:
         return replace(item, reported=stored.reported, reason=stored.reason, message=stored.message)
     return replace(item, reported=messages.INSTANCE_STATE_DELETED, reason=HOST_LOST, message=_LOST_MESSAGE)
+
+
+def _pool_terms_of_new_owners(items: Sequence[Learned], before: Mapping[str, Instance]) -> list[messages.InstanceSpec]:
+    """Return empty traffic terms for each instance that was transferred without its order, to end that service.
+
+    The spec itself cannot do that: after a database restore, it may already have the new service's reset day.
+    """
+    return [
+        messages.InstanceSpec(instance_id=spec.instance_id, owner=spec.owner)
+        for spec in (item.entry for item in items)
+        if (old := before.get(spec.instance_id)) is not None
+        and old.entry.owner != spec.owner
+        and not keeps_order(old.entry, reference=spec.reference)
+    ]
 
 
 def _has_traffic_terms(item: Learned, before: Mapping[str, Instance]) -> bool:

@@ -87,7 +87,7 @@ async def transfer(
     async def edit(transaction: Transaction, spec: messages.InstanceSpec, held: Instance) -> None:
         await firewall_members.update_outdated_copies(transaction, spec)
         rules.clear_untransferred_fields(spec, keep_keys=keep_keys)
-        if reference and reference == held.entry.reference and held.entry.HasField("shop"):
+        if rules.keeps_order(held.entry, reference=reference) and held.entry.HasField("shop"):
             spec.shop.CopyFrom(held.entry.shop)  # the shop has moved the same order to another client
         spec.owner, spec.reference, spec.transferred_at_ms = owner, reference, now_ms
         entries.check_order(spec)

@@ -5,8 +5,8 @@ owner's *pool* for the calendar month. A *portion* is the traffic of one day und
 
 *Overage* is traffic beyond the allowance. *Doubts* are periods whose charges a database restore has left unconfirmed.
 
-A *service* is an instance's `TrafficTermsHistory`. An *interval* is a period in which an instance's billing did not
-change, and a `Tariff` gives the plans and prices.
+A counter's `service` is the whole `TrafficTermsHistory`. An *interval* is a period in which an instance's billing did
+not change, and a `Tariff` gives the plans and prices.
 """
 
 from __future__ import annotations
@@ -19,7 +19,13 @@ from bettercompute.billing import charges
 from bettercompute.billing.charges import Charge, Doubt
 from bettercompute.billing.meters import Kind, Meter
 from bettercompute.billing.plans import Plan
-from bettercompute.billing.service_months import AllowancePeriod, DailyTraffic, PeriodUsage, TrafficTermsHistory
+from bettercompute.billing.service_months import (
+    AllowancePeriod,
+    DailyTraffic,
+    PeriodUsage,
+    Service,
+    TrafficTermsHistory,
+)
 from bettercompute.billing.tariff import Tariff
 from bettercompute.billing.traffic import OWN_MONTH, Allowance, SentTraffic, confirmed_bytes_by_day, pooled_plan
 from bettercompute.store import intervals, traffic_periods
@@ -40,24 +46,27 @@ class Counter:
     def period(self, owner: str) -> AllowancePeriod:
         """Return the instance's own month, or the calendar month if it is in a pool."""
         if self.service.has_own_month(owner, self.day):
-            return self.service.period_of(self.day)
+            return self._counted(owner).history.period_of(self.day)
         return AllowancePeriod(self.day.replace(day=1), charges.month_after(self.day))
 
     def tally(self, owner: str) -> PeriodUsage:
         """Sum the traffic of the current period. An order that has moved to another client keeps its counter."""
-        return self.service.tally(self.period(owner), self.counted(owner), last_day=self.day)
+        history, portions = self._counted(owner)
+        return history.tally(self.period(owner), portions, last_day=self.day)
 
     def counted(self, owner: str) -> list[DailyTraffic]:
         """Return the portions that count against the instance's current allowance under this owner."""
+        return list(self._counted(owner).portions)
+
+    def _counted(self, owner: str) -> Service:
         if self.service.has_own_month(owner, self.day):
-            return [
-                portion for portion in self.portions if self.service.has_own_month(portion.interval.owner, portion.day)
-            ]
-        return [portion for portion in self.portions if portion.interval.owner == owner]
+            return self.service.service_of(owner, self.day, self.portions)
+        return Service(self.service, [portion for portion in self.portions if portion.interval.owner == owner])
 
     def allowance(self, owner: str, plan: Plan) -> Allowance:
         """Return the current period's allowance under a plan, and the bytes that count against it."""
-        allowance_bytes = self.service.allowance_bytes(self.period(owner), plan, owner=owner, day=self.day)
+        history = self._counted(owner).history
+        allowance_bytes = history.allowance_bytes(self.period(owner), plan, owner=owner, day=self.day)
         tally = self.tally(owner)
         # If the allowance has grown, bytes that were billed or throttled as overage before do not count against it.
         has_allowance_left = self.service.has_own_month(owner, self.day) and tally.included_bytes < allowance_bytes

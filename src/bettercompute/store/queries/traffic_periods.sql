@@ -3,6 +3,7 @@
 -- name: traffic_periods.put_terms
 -- other: under the lock of the instances; only an owner that had none of it before today can leave the pool at once
 -- It returns at once only if it has sent nothing today, which the pool's prorated allowance might not include.
+-- The owner after one with a reset day always gets a row, which tells whether the order has come along.
 INSERT INTO traffic_terms (instance_id, owner, day, first_month, reset_day, extra_bytes, after_bytes)
 SELECT u.instance_id, u.owner, t.day,
        (date_trunc('month', t.day::timestamp)
@@ -21,11 +22,15 @@ SELECT u.instance_id, u.owner, t.day,
        SELECT * FROM traffic_terms WHERE instance_id = u.instance_id AND owner = u.owner ORDER BY position DESC LIMIT 1
        ) latest ON true
   LEFT JOIN LATERAL (
+       SELECT owner, reset_day FROM traffic_terms WHERE instance_id = u.instance_id ORDER BY position DESC LIMIT 1
+       ) previous ON true
+  LEFT JOIN LATERAL (
        SELECT true AS found FROM intervals
         WHERE resource_id = u.instance_id AND kind <> 'backup' AND kind = 'instance' AND owner = u.owner
           AND since < t.day::timestamp AT TIME ZONE 'UTC'
         LIMIT 1) had ON true
- WHERE (u.reset_day, u.extra_bytes) <> (coalesce(latest.reset_day, 0), coalesce(latest.extra_bytes, 0));
+ WHERE (u.reset_day, u.extra_bytes) <> (coalesce(latest.reset_day, 0), coalesce(latest.extra_bytes, 0))
+    OR (previous.owner <> u.owner AND previous.reset_day <> 0);
 
 -- name: traffic_periods.terms
 -- other: read
