@@ -134,3 +134,60 @@ async def test_a_cancel_returns_to_the_reinstall_that_the_host_has_finished(shop
     assert (entry.rebuilding, entry.image.name, entry.licences) == (False, image, licences)
     assert (entry.rebuilds, entry.hostname, entry.user_data_ref) == (kept.rebuilds, kept.hostname, kept.user_data_ref)
     assert len(await shop.database.query(f"SELECT FROM secrets WHERE name LIKE '%{web}%'")) == 1
+
+
+async def set_licences(shop, *names):
+    return (await shop.ask("PATCH", "instances/desk", {"licences": names}))["licences"]
+
+
+async def back_up(shop, name):
+    await shop.ask("POST", "instances/desk/backup", {"name": name, "over_quota": True})
+    await shop.work()
+    await shop.obeys()
+
+
+async def restore(shop, name):
+    await shop.ask("POST", "instances/desk/rebuild", {"image": name}, who="acme")
+    await shop.obeys()
+
+
+@pytest.mark.parametrize(("image", "staying"), [("demo", []), ("windows", ["windows"])])
+@pytest.mark.parametrize("is_reinstalled", [False, True])
+async def test_staff_end_their_licence_after_a_restore_but_not_that_of_the_system(shop, image, staying, is_reinstalled):
+    await shop.order("desk", image=image)
+    await set_licences(shop, "plesk")
+    await back_up(shop, "monday")
+    if is_reinstalled:
+        await restore(shop, "panel")
+    await restore(shop, "monday")
+    assert await licences_of(shop, "desk") == ["plesk", *staying]
+    assert "only support" in await shop.refused("PATCH", "instances/desk", {"licences": []}, who="acme")
+    assert await set_licences(shop) == staying
+
+    await shop.ask("POST", "instances/desk/stop", who="acme")
+    await shop.obeys()
+    assert await licences_of(shop, "desk") == staying
+    await back_up(shop, "tuesday")
+    await restore(shop, "tuesday")
+    assert await licences_of(shop, "desk") == staying
+
+
+async def test_staff_end_their_licence_after_a_recovery(shop):
+    await shop.order("desk", image="windows")
+    await set_licences(shop, "plesk")
+    await back_up(shop, "monday")
+    await shop.database.query("UPDATE nodes SET state = 'disconnected' WHERE node_id = 'h1'")
+    await shop.ask("POST", "capacity/h1/lost", {"why": "burnt"})
+    await shop.ask("POST", "instances/desk/repair", {"node_id": "h2"})
+    await shop.obeys("h2")
+    assert await licences_of(shop, "desk") == ["plesk", "windows"]
+    assert await set_licences(shop) == ["windows"]
+
+
+async def test_ending_a_licence_of_a_clone_leaves_what_its_order_includes(shop):
+    await shop.order("first", image="windows", licences=["plesk"])
+    await shop.ask("POST", "instances/first/backup", {"name": "monday", "over_quota": True})
+    await shop.work()
+    await shop.order("desk", image="monday", reference="desk", shop_billed=True)
+    assert await set_licences(shop) == ["windows"]
+    assert (await shop.ask("GET", "instances/desk"))["sold_licences"] == ["plesk", "windows"]

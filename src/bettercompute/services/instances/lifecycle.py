@@ -27,7 +27,7 @@ from bettercompute.services import owners, saved_keys
 from bettercompute.services.backups import planned_backups
 from bettercompute.services.capacity import room
 from bettercompute.services.customers import catalog
-from bettercompute.services.images import guest_systems, image_urls, images
+from bettercompute.services.images import guest_systems, image_urls, images, restored_licences
 from bettercompute.services.instances import editing, rights, sales, shop_orders, spread_groups, workflows
 from bettercompute.services.instances.editing import Asker
 from bettercompute.services.migration import relocation
@@ -276,6 +276,8 @@ async def update(
         wanted = await _without_unchanged_billing(transaction, spec, wanted)
         await firewall_members.update_rules_to_keep(transaction, spec, wanted)
         await _check_host_supports(transaction, spec, held, wanted)
+        if wanted.licences is not None:
+            await restored_licences.end_unnamed(transaction, spec, wanted.licences)
         grows_live = not restart and await _grows_disks_live(transaction, held, wanted)
         changes.apply(
             spec,

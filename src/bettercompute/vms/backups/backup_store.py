@@ -70,6 +70,11 @@ def installed_image_name(image: messages.InstanceImage) -> str:
     return image.origin_name if image.authorization_ref else image.name
 
 
+def is_restored(image: messages.InstanceImage) -> bool:
+    """Return whether a root disk's image is a backup. A template is its own origin."""
+    return installed_image_name(image) != image.name
+
+
 def not_kept(fault: str) -> str:
     """Return the sentence about a store that has lost or changed an upload."""
     return (

@@ -11,7 +11,7 @@ system such as WHMCS. A spec's `reference` is the shop's id for that order, and 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_LICENCES
@@ -101,6 +101,13 @@ def set_licences(entry: messages.InstanceSpec, names: Sequence[str]) -> None:
     check_names(names)
     entry.licences[:] = names
     add_image_licences(entry)
+
+
+def drop_from_backup(entry: messages.InstanceSpec, names: Collection[str]) -> None:
+    """Drop licences from the backup that is the root disk's image. Otherwise every change would add them again."""
+    if not set(names).isdisjoint(entry.image.licences):
+        record_sold_before_reinstall(entry)  # without a record, the sold licences would follow the image's
+        entry.image.licences[:] = [name for name in entry.image.licences if name not in names]
 
 
 def reset_to_image_licences(entry: messages.InstanceSpec) -> None:
