@@ -137,13 +137,15 @@ async def test_a_cancel_returns_to_the_reinstall_that_the_host_has_finished(shop
 
 
 async def set_licences(shop, *names):
-    return (await shop.ask("PATCH", "instances/desk", {"licences": names}))["licences"]
+    await shop.ask("PATCH", "instances/desk", {"licences": names})
+    return await licences_of(shop, "desk")
 
 
 async def back_up(shop, name):
+    await shop.obeys()
     await shop.ask("POST", "instances/desk/backup", {"name": name, "over_quota": True})
     await shop.work()
-    await shop.obeys()
+    assert (await shop.ask("GET", f"images/{name}"))["licences"] == await licences_of(shop, "desk")
 
 
 async def restore(shop, name):
