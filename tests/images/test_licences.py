@@ -193,3 +193,13 @@ async def test_ending_a_licence_of_a_clone_leaves_what_its_order_includes(shop):
     await shop.order("desk", image="monday", reference="desk", shop_billed=True)
     assert await set_licences(shop) == ["windows"]
     assert (await shop.ask("GET", "instances/desk"))["sold_licences"] == ["plesk", "windows"]
+
+
+async def test_the_licence_of_a_removed_image_stays_with_its_backup_while_another_image_has_it(shop):
+    await shop.order("desk", image="panel", licences=["plesk"])
+    await back_up(shop, "monday")
+    await restore(shop, "monday")
+    newer = {"name": "panel-2", "url": "https://images.invalid/2", "sha256": "c" * 64, "format": "raw"}
+    await shop.ask("POST", "images", newer | {"licences": ["panel"]})
+    assert (await shop.send("DELETE", "images/panel")).is_success
+    assert await set_licences(shop) == ["panel"]
