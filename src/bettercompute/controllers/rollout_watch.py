@@ -3,15 +3,18 @@
 A *slot* is one unit of the rollout's concurrency limit. A changed node keeps its slot while it is offline, or *resting*
 in the configured pause after its change. *Canaries* are the nodes that are changed first. During the *soak* that
 follows, they must stay connected and develop no new faults.
+
+The watch goes on while a rollout is paused or halted, so that no harm is missed when it is resumed.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
+from typing import TypeAlias
 
 from bettercompute.rollouts import soak
-from bettercompute.rollouts.pace import RolloutProgress, return_within_ms
+from bettercompute.rollouts.pace import RolloutProgress, RolloutState, return_within_ms
 from bettercompute.rollouts.soak import CanaryMemory
 from bettercompute.rollouts.workflows import EndWorkflow, WorkflowState
 from bettercompute.store import rollout_watch, rollouts
@@ -20,6 +23,8 @@ from bettercompute.store.rollouts import EndedNode, ReadyNode, StoredRollout
 from bettercompute.text.quantities import format_duration
 
 __all__ = ["remember_faults", "watched_progress"]
+
+AfterHarm: TypeAlias = Callable[[Transaction, StoredRollout, Sequence[str]], Awaitable[Mapping[str, str]]]
 
 
 async def remember_faults(transaction: Transaction, rollout: StoredRollout, canaries: Sequence[ReadyNode]) -> None:
@@ -34,11 +39,30 @@ async def remember_faults(transaction: Transaction, rollout: StoredRollout, cana
         )
 
 
+async def fail_crashed_hosts(transaction: Transaction, rollout: StoredRollout, *, after_harm: AfterHarm) -> bool:
+    """Fail the drained hosts that have rebooted since their turn without a command. Return whether there are any.
+
+    A host is empty during its turn and its soak, so a kernel that crashes under VMs shows only later.
+    """
+    rebooted = await rollout_watch.rebooted(transaction, rollout)
+    await rollout_watch.remember_boots(transaction, [node.workflow_id for node in rebooted if node.excused])
+    message = "it rebooted after its turn, and no command had asked for that"
+    failed = {
+        node.subject: EndedNode(
+            workflow_id=node.workflow_id, state=WorkflowState.FAILED, reason="unstable", message=message
+        )
+        for node in rebooted
+        if not node.excused
+    }
+    await _record_harm(transaction, rollout, failed, after_harm=after_harm)
+    return bool(failed)
+
+
 async def watched_progress(
     transaction: Transaction,
     rollout: StoredRollout,
     *,
-    after_harm: Callable[[Transaction, StoredRollout, Sequence[str]], Awaitable[Mapping[str, str]]] | None = None,
+    after_harm: AfterHarm | None = None,
 ) -> RolloutProgress:
     """Record the failures of changed nodes, and return the progress of a locked rollout.
 
@@ -60,9 +84,11 @@ async def watched_progress(
                 workflow_id=node.workflow_id, state=WorkflowState.FAILED, reason="lost", message=message
             )
     updated_memories: dict[str, CanaryMemory] = {}
-    if rollout.soak_ms and not progress.past_canaries:
+    if _is_soaking(rollout, progress, changed_for_ms=rollout.now_ms - progress.last_canary_ended_at_ms):
         canaries = await rollout_watch.canaries(transaction, rollout, state=WorkflowState.SUCCEEDED)
         for workflow_id, (memory, canary) in canaries.items():
+            if not _is_soaking(rollout, progress, changed_for_ms=canary.changed_for_ms):
+                continue
             # The result is either the canary's failure, or what to remember about it for the next step.
             verdict = soak.judge(memory, canary, soak_ms=rollout.soak_ms)
             if isinstance(verdict, EndWorkflow):
@@ -72,12 +98,27 @@ async def watched_progress(
             elif verdict != memory:
                 updated_memories[workflow_id] = verdict
     await rollout_watch.remember(transaction, updated_memories)
-    if failed:
-        notes = await after_harm(transaction, rollout, list(failed)) if after_harm else {}
-        ended = [replace(node, message=node.message + notes.get(node_id, "")) for node_id, node in failed.items()]
-        await rollouts.end_workflows(transaction, rollout, ended)
-        await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
+    await _record_harm(transaction, rollout, failed, after_harm=after_harm)
     if failed or updated_memories:
         progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
     resting, pause_ends_ms = await rollout_watch.resting(transaction, rollout, except_ids=offline_ids)
     return replace(progress, offline=len(offline_ids), resting=resting, pause_ends_ms=pause_ends_ms)
+
+
+def _is_soaking(rollout: StoredRollout, progress: RolloutProgress, *, changed_for_ms: int) -> bool:
+    """Return whether a canary is judged: until the other nodes start, and for its own soak if its turn came later."""
+    return rollout.soak_ms > 0 and (not progress.past_canaries or changed_for_ms < rollout.soak_ms)
+
+
+async def _record_harm(
+    transaction: Transaction, rollout: StoredRollout, failed: Mapping[str, EndedNode], *, after_harm: AfterHarm | None
+) -> None:
+    """Store the failures of changed nodes, which are given by node id."""
+    if not failed:
+        return
+    notes = await after_harm(transaction, rollout, list(failed)) if after_harm else {}
+    ended = [replace(node, message=node.message + notes.get(node_id, "")) for node_id, node in failed.items()]
+    await rollouts.end_workflows(transaction, rollout, ended)
+    if rollout.state == RolloutState.HALTED:
+        await rollout_watch.mark_after_halt(transaction, [node.workflow_id for node in ended])
+    await rollouts.touch(transaction, rollout_id=rollout.rollout_id)

@@ -23,7 +23,7 @@ from bettercompute import telemetry
 from bettercompute.controllers import rollout_drains
 from bettercompute.controllers.follower_sweep import FollowerSweep
 from bettercompute.controllers.rollout_clocks import Clocks, keep_clocks
-from bettercompute.controllers.rollout_watch import remember_faults, watched_progress
+from bettercompute.controllers.rollout_watch import AfterHarm, fail_crashed_hosts, remember_faults, watched_progress
 from bettercompute.controllers.subjects import SubjectLoop
 from bettercompute.delivery.interruptions import Cancel
 from bettercompute.delivery.pauses import Pause
@@ -176,6 +176,10 @@ class RolloutController:
         return taken.changed or await self._act(transaction, rollout, clocks)
 
     async def _step_drains(self, transaction: Transaction, rollout: StoredRollout, clocks: Clocks) -> bool:
+        # This comes first, so that no further host gets its command in the step that finds a crash.
+        is_watched = rollout.state in pacing.OPEN
+        if is_watched and await fail_crashed_hosts(transaction, rollout, after_harm=self._after_harm(rollout)):
+            return True
         try:
             has_changed = await rollout_drains.take_steps(self._context, transaction, rollout, clocks)
         except Refused as refused:  # for example, the command needs approval now
@@ -184,6 +188,9 @@ class RolloutController:
         if has_changed:
             self._expect_reports()
         return has_changed or await self._act(transaction, rollout, clocks)
+
+    def _after_harm(self, rollout: StoredRollout) -> AfterHarm:
+        return partial(WORK[rollout.type].after_harm, self._context)
 
     def _expect_reports(self) -> None:
         """Run at short intervals for a while, because status reports trigger no notification."""
@@ -198,6 +205,8 @@ class RolloutController:
                 state = RolloutState.FAILED if progress.ever_failed else RolloutState.SUCCEEDED
                 await self._finish(transaction, rollout, state)
                 return False
+        if rollout.state in {RolloutState.PAUSED, RolloutState.HALTED}:
+            await watched_progress(transaction, rollout, after_harm=self._after_harm(rollout))
         if rollout.state != RolloutState.RUNNING:
             return await self._end_stopped(transaction, rollout)
         if isinstance(clocks.verdict, Cancel):
@@ -325,8 +334,7 @@ class RolloutController:
             message = f"its approval is {approval}"
             await services.cancel_remaining(self._context, transaction, rollout, asked_by=ACTOR, message=message)
             return False
-        after_harm = partial(WORK[rollout.type].after_harm, self._context)
-        progress = await watched_progress(transaction, rollout, after_harm=after_harm)
+        progress = await watched_progress(transaction, rollout, after_harm=self._after_harm(rollout))
         progress = replace(progress, dispatch_paused=pause is not None, restored=rollout.restored)
         ready_limit = _ready_nodes_needed(rollout, progress)
         ready = (

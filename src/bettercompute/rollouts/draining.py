@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, TypeAlias
 
+from bettercompute.protocol.kinds import OUTPUT_KIND
 from bettercompute.rollouts.workflows import EndWorkflow, WorkflowState
 
 __all__ = ["Drain", "Facts", "Hold", "Phase", "Send", "Step", "Stuck", "next_step"]
@@ -83,6 +84,8 @@ class Facts:
     """It is no host, but runs on the machine of one that has customers or may get some."""
     host_has_turn: bool = False
     """The rollout covers that host too."""
+    is_lost: bool = False
+    """An operator has declared the host lost."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,6 +125,8 @@ def next_step(facts: Facts) -> Step:
         return EndWorkflow(WorkflowState.CANCELLED, "cancelled", facts.cancelled, cancel=True)
     if facts.is_enabled:
         return _failed("enabled", "somebody has enabled the host while it was drained")
+    if facts.is_lost and not facts.is_present:
+        return _failed("away", "the host was declared lost before its command")
     if facts.held:
         return Hold(f"the host is disabled, and {facts.held}")
     if not facts.is_present:
@@ -151,6 +156,11 @@ def out_of_service_ms(kind: str, *, timeout_ms: int, watch_ms: int) -> int:
 def may_still_reboot(kind: str, *, waited_ms: int) -> bool:
     """Return whether a node that cannot be asked may still begin a reboot that a command of this kind has scheduled."""
     return _runs_program(kind) and waited_ms < _UNSEEN_REBOOT_MS
+
+
+def may_reboot_node(kind: str) -> bool:
+    """Return whether a command of this kind can reboot its node."""
+    return kind == "node.reboot" or (_runs_program(kind) and kind != OUTPUT_KIND)
 
 
 def _runs_program(kind: str) -> bool:

@@ -50,13 +50,16 @@ class CanarySnapshot:
     """The daemon has reported its start in this session."""
     asked_to_restart: bool
     """Since the remembered session, an operator's command has ended the daemon on purpose."""
+    was_unchanged: bool = False
+    """It had the change before the rollout, so its faults from before the change may be unknown."""
 
 
 def judge(memory: CanaryMemory, canary: CanarySnapshot, *, soak_ms: int) -> CanaryMemory | EndWorkflow:
     """Return the canary's failure, or what to remember. A first interruption only begins the soak again."""
     new_faults = sorted(set(canary.faults) - set(memory.faults))
     if new_faults and canary.changed_for_ms >= min(SETTLE_MS, soak_ms):
-        return EndWorkflow(WorkflowState.FAILED, "unhealthy", f"new since its change: {', '.join(new_faults)}")
+        what = "it had the change already, and is unhealthy" if canary.was_unchanged else "new since its change"
+        return EndWorkflow(WorkflowState.FAILED, "unhealthy", f"{what}: {', '.join(new_faults)}")
     if canary.session_epoch == memory.session_epoch:
         return memory
     interruption = _interruption(memory, canary)

@@ -39,6 +39,7 @@ from bettercompute.rollouts.workflows import (
     WorkflowType,
 )
 from bettercompute.services.approvals import pace as approved_pace
+from bettercompute.services.capacity import hosts
 from bettercompute.services.commands import cancel as cancelling
 from bettercompute.services.commands.enqueue import check_times, enqueue_in
 from bettercompute.services.commands.targets import Targets
@@ -143,7 +144,7 @@ async def resume(
     admin: bool = False,
     ignore_ceph: bool = False,
 ) -> None:
-    """Resume a paused or halted rollout despite earlier failures. A running one only gets the new limits.
+    """Resume a paused rollout, or a halted one despite its failures. A running one only gets the new limits.
 
     If it needs approval, its limits can only be lowered, and its failures keep counting.
     If the id names a batch that an older CLI left with unreleased commands, that batch becomes a rollout.
@@ -178,7 +179,7 @@ async def resume(
         )
         if retry_failed:
             await rollouts.retry_failed(transaction, rollout)
-        if not binding and (is_converted_batch or rollout.state != RolloutState.RUNNING):
+        if not binding and (is_converted_batch or _has_reported_failures(rollout)):
             # The failures so far no longer count towards halting the rollout.
             await rollouts.forgive(transaction, rollout_id=rollout_id)
         if rollout.restored:  # it has been on hold since a database restore
@@ -191,6 +192,11 @@ async def resume(
         await _audit(context, transaction, "rollout.resume", rollout_id, asked_by, details)
         event = {"by": asked_by, "resumed": True}
         await _publish(context, transaction, telemetry.EVENT_ROLLOUT_STARTED, rollout, event)
+
+
+def _has_reported_failures(rollout: StoredRollout) -> bool:
+    """Return whether the rollout has stopped for its failures. Those of a paused one may be news to the operator."""
+    return rollout.state in {RolloutState.HALTED, RolloutState.FAILED}
 
 
 async def cancel(context: ServiceContext, *, rollout_id: str, asked_by: str) -> None:
@@ -219,6 +225,7 @@ async def exclude(context: ServiceContext, *, rollout_id: str, node_id: str, ask
         if state == WorkflowState.WAITING or is_draining:
             message = f"excluded by {asked_by}"
             if is_draining:  # the operator may be about to reboot it, so it must get no VMs
+                await hosts.disable(context, transaction, [node_id], asked_by=asked_by)  # no later rollout enables it
                 message += f"; the host stays disabled until `better-compute capacity enable {node_id}`"
             ended = EndedNode(workflow_id=workflow_id, state=WorkflowState.SKIPPED, reason=EXCLUDED, message=message)
             await rollouts.end_workflows(transaction, rollout, [ended])

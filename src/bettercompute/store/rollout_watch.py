@@ -13,7 +13,8 @@ from typing import Final
 
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS
-from bettercompute.rollouts.pace import return_within_ms
+from bettercompute.rollouts.draining import may_reboot_node
+from bettercompute.rollouts.pace import WATCH_MS, return_within_ms
 from bettercompute.rollouts.soak import CanaryMemory, CanarySnapshot
 from bettercompute.rollouts.workflows import ANSWER_GRACE_MS, WorkflowState
 from bettercompute.store import json_columns
@@ -23,6 +24,7 @@ from bettercompute.store.rollouts import StoredRollout
 __all__ = ["OfflineNode", "canaries", "has_steady_gateway", "offline", "remember", "resting"]
 
 _RESTARTING_KINDS: Final = [kind.name for kind in KINDS.values() if kind.self_terminating]
+_REBOOTING_KINDS: Final = [name for name in KINDS if may_reboot_node(name)]
 # Each row has a whole status report.
 _CANARIES_PAGE_ROWS: Final = 500
 
@@ -39,8 +41,19 @@ class OfflineNode:
     """The outage is explained: no gateway was up to reconnect to, or another command is restarting the node."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RebootedNode:
+    """A drained node that has booted again since its turn."""
+
+    workflow_id: str
+    subject: str
+    """The node id."""
+    excused: bool
+    """A command may have caused the reboot."""
+
+
 async def offline(queries: Queries, rollout: StoredRollout) -> list[OfflineNode]:
-    """Return the changed nodes that disconnected within the rollout's watch time."""
+    """Return the changed nodes that disconnected within the rollout's watch time, or at any time if drained."""
     if not rollout.watch_ms:
         return []
     rows = await queries.fetch(
@@ -54,6 +67,27 @@ async def offline(queries: Queries, rollout: StoredRollout) -> list[OfflineNode]
         restarting_kinds=_RESTARTING_KINDS,
     )
     return [OfflineNode(**dict(row)) for row in rows]
+
+
+async def remember_boots(transaction: Transaction, workflow_ids: Sequence[str]) -> None:
+    """Store the current boot of these workflows' nodes, with which `rebooted` compares."""
+    if workflow_ids:
+        await transaction.execute("rollout_watch.remember_boots", workflow_ids=list(workflow_ids))
+
+
+async def rebooted(queries: Queries, rollout: StoredRollout) -> list[RebootedNode]:
+    """Return the changed nodes that have left their remembered boot."""
+    if not rollout.watch_ms:
+        return []
+    rows = await queries.fetch(
+        "rollout_watch.rebooted", rollout_id=rollout.rollout_id, rebooting_kinds=_REBOOTING_KINDS, delay_ms=WATCH_MS
+    )
+    return [RebootedNode(**dict(row)) for row in rows]
+
+
+async def mark_after_halt(transaction: Transaction, workflow_ids: Sequence[str]) -> None:
+    """Keep the next resume from forgiving these failures, because the halt did not report them."""
+    await transaction.execute("rollout_watch.mark_after_halt", workflow_ids=list(workflow_ids))
 
 
 async def resting(queries: Queries, rollout: StoredRollout, *, except_ids: Sequence[str]) -> tuple[int, int | None]:
@@ -115,6 +149,7 @@ def _snapshot(row: Row, *, now_ms: int) -> CanarySnapshot:
         now_ms=now_ms,
         changed_for_ms=now_ms - row["ended_at_ms"],
         faults=[*conditions, *failing_sections],
+        was_unchanged=row["was_unchanged"],
         **{name: row[name] for name in ("session_epoch", "boot_id", "route", "daemon_started", "asked_to_restart")},
     )
 

@@ -287,7 +287,8 @@ async def test_the_others_start_without_a_good_canary_only_if_an_operator_overru
     await answer(context, FAILED, "n1", reason="rejected-kind-not-allowed" if how == "rejected" else "broken")
     await step(context)
     await resume(context, rollout_id)
-    assert ((await read(context, rollout_id)).reason, await asked(context)) == ("no-canary", [])
+    reason = "no-canary" if how == "rejected" else "canary-failed"
+    assert ((await read(context, rollout_id)).reason, await asked(context)) == (reason, [])
     await resume(context, rollout_id)
     assert await asked(context) == FLEET[1:]
 
@@ -309,3 +310,84 @@ async def test_a_retry_leaves_out_a_failed_node_that_was_excluded(context):
     await services.exclude(context, rollout_id=rollout_id, node_id="n1", asked_by="ben")
     await resume(context, rollout_id, retry_failed=True, max_concurrency="5")
     assert (await asked(context), (await states(context, rollout_id))["n1"]) == (FLEET[1:], "failed")
+
+
+async def break_driver(context, node_id):
+    await context.database.query(
+        "INSERT INTO node_conditions (node_id, type, source, status) VALUES ($1, 'DriverUnhealthy', 'daemon', 'true')",
+        node_id,
+    )
+
+
+async def let_pass(context, *, minutes):
+    await context.database.query("UPDATE workflows SET ended_at = ended_at - $1 * interval '1 minute'", minutes)
+    await step(context)
+
+
+@pytest.mark.parametrize(("canary", "reason"), [("2", "canary-failed"), ("0", "failures")])
+async def test_resuming_from_a_pause_forgives_no_failure(context, canary, reason):
+    rollout_id = await begin(context, canary=canary, max_concurrency="2")
+    await step(context)
+    await services.pause(context, rollout_id=rollout_id, asked_by="ben")
+    await answer(context, SUCCEEDED, "n1")
+    await answer(context, FAILED, "n2")
+    await step(context)
+    await resume(context, rollout_id)
+    assert ((await read(context, rollout_id)).reason, await asked(context)) == (reason, [])
+    await resume(context, rollout_id)
+    assert await asked(context) == ["n3", "n4"]
+
+
+async def test_the_soak_watches_during_a_pause(context):
+    rollout_id = await soaking(context)
+    await services.pause(context, rollout_id=rollout_id, asked_by="ben")
+    for _ in range(2):
+        await reconnect(context, "boot_id = session_epoch")
+    await resume(context, rollout_id)
+    assert ((await read(context, rollout_id)).reason, await asked(context)) == ("canary-failed", [])
+
+
+async def test_resuming_from_a_halt_does_not_forgive_harm_that_came_after_it(context):
+    rollout_id = await begin(context, canary="2", soak_ms=3_600_000, max_concurrency="5")
+    await step(context)
+    await answer(context, SUCCEEDED, "n1")
+    await answer(context, FAILED, "n2")
+    await step(context)
+    await break_driver(context, "n1")
+    await let_pass(context, minutes=61)
+    assert (await states(context, rollout_id))["n1"] == "unhealthy"
+    await resume(context, rollout_id)
+    assert ((await read(context, rollout_id)).reason, await asked(context)) == ("canary-failed", [])
+    await resume(context, rollout_id)
+    assert await asked(context) == FLEET[2:]
+
+
+async def test_a_canary_that_had_the_change_already_is_judged_too(context, release):
+    await name_canaries(context, "n1")
+    await context.database.query("UPDATE node_sessions SET daemon_version = '9.0.0' WHERE node_id = 'n1'")
+    rollout_id = await upgrade(context, targets=Targets(node_ids=["n1", "n2"]), canary="ring=0", soak_ms=600_000)
+    assert (await states(context, rollout_id))["n1"] == "unchanged"
+    await break_driver(context, "n1")
+    await let_pass(context, minutes=11)
+    assert ((await read(context, rollout_id)).reason, await asked(context)) == ("canary-failed", [])
+    await resume(context, rollout_id)
+    assert await asked(context) == ["n2"]
+
+
+async def test_a_canary_that_gets_its_turn_late_has_its_own_soak(context):
+    await name_canaries(context, "n1", "n2")
+    await leave(context.database, "n2")
+    rollout_id = await begin(context, canary="ring=0", soak_ms=600_000)
+    for node_id in ("n1", "n3"):
+        await let_pass(context, minutes=11)
+        await answer(context, SUCCEEDED, node_id)
+        if node_id == "n3":
+            await connect(context.database, "n2")
+        await step(context)
+    await answer(context, SUCCEEDED, "n2")
+    await step(context)
+    for node_id in ("n1", "n2"):
+        await break_driver(context, node_id)
+    await let_pass(context, minutes=1)
+    found = await states(context, rollout_id)
+    assert (found["n1"], found["n2"]) == ("succeeded", "unhealthy")

@@ -30,7 +30,7 @@ from bettercompute.services.storage import reboots
 from bettercompute.services.workflow_types import capacity_recheck
 from bettercompute.services.workflow_types.command import CommandWork, fail_incapable, send
 from bettercompute.services.workflow_types.work import ACTOR, cancel_commands
-from bettercompute.store import bookings, capacity, rollouts
+from bettercompute.store import bookings, capacity, rollout_watch, rollouts
 from bettercompute.store import drains as stored_drains
 from bettercompute.store.database import Transaction
 from bettercompute.store.occupancy import hosts_beside
@@ -208,6 +208,7 @@ class Turn:
             is_present=host.away_since_ms is None and (host.is_reported or not is_host),
             offline_ms=0 if host.away_since_ms is None else rollout.now_ms - host.away_since_ms,
             is_enabled=host.enabled,
+            is_lost=host.is_lost,
             # A host that was unfit before its turn need not be fit after it.
             unfit=_why_unfit(host) if self.node.data.get("was_fit") else "",
             reboot_wait_ms=draining.reboot_wait_ms(rollout.kind, watch_ms=rollout.watch_ms),
@@ -327,6 +328,8 @@ class Turn:
             )
         ended = EndedNode(workflow_id=node.workflow_id, state=step.state, reason=step.reason, message=message)
         await rollouts.end_workflows(transaction, rollout, [ended])
+        if step.state is WorkflowState.SUCCEEDED:
+            await rollout_watch.remember_boots(transaction, [node.workflow_id])
         if step.cancel and node.command_id is not None:
             await cancel_commands(context, transaction, [node.command_id], asked_by=ACTOR, why=step.message)
         return True

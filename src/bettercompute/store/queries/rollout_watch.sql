@@ -2,7 +2,8 @@
 
 -- name: rollout_watch.offline
 -- other: read at each step; begins at the few offline nodes, not at the many changed ones. A node is not to blame
--- while no gateway has been up for long enough, or while an operator's command restarts it
+-- while no gateway has been up for long enough, or while an operator's command restarts it. A drained host is watched
+-- until the rollout ends, because it may get its first VMs long after its turn
 WITH gone AS MATERIALIZED (
   SELECT n.node_id FROM nodes n
    WHERE n.state IN ('disconnected', 'unreachable') AND n.state_changed_at >= at_ms(:created_at_ms::bigint))
@@ -16,8 +17,33 @@ SELECT w.workflow_id, w.subject, to_ms(s.disconnected_at) AS since_ms,
   JOIN workflows w ON w.rollout_id = :rollout_id AND w.subject = gone.node_id
   JOIN node_sessions s ON s.node_id = gone.node_id
  WHERE w.state = 'succeeded' AND NOT w.forgiven
-   AND s.disconnected_at <= w.ended_at + ms(:watch_ms) + CASE WHEN w.canary THEN ms(:soak_ms) ELSE ms(0) END
+   AND (w.type = 'drain'
+        OR s.disconnected_at <= w.ended_at + ms(:watch_ms) + CASE WHEN w.canary THEN ms(:soak_ms) ELSE ms(0) END)
  ORDER BY w.subject;
+
+-- name: rollout_watch.remember_boots
+-- other: under the rollout's lock
+UPDATE workflows w SET data = w.data || jsonb_build_object('boot_id', coalesce(s.boot_id, ''))
+  FROM node_sessions s WHERE w.workflow_id = ANY (:workflow_ids::text[]) AND s.node_id = w.subject;
+
+-- name: rollout_watch.rebooted
+-- other: read at each step of a draining rollout. A command explains a reboot if it was sent to any node of that
+-- machine in the boot that has ended, and is the turn's own, or had not finished long before that boot's last heartbeat
+SELECT w.workflow_id, w.subject, EXISTS (
+         SELECT FROM node_sessions beside
+           JOIN commands c ON c.node_id = beside.node_id
+           LEFT JOIN rollouts other ON other.rollout_id = c.batch_id
+          WHERE beside.boot_id IN (s.boot_id, w.data ->> 'boot_id') AND c.sent_boot_id = w.data ->> 'boot_id'
+            AND c.kind = ANY (:rebooting_kinds::text[])
+            AND (c.id = w.command_id OR c.finished_at IS NULL
+                 OR c.finished_at > s.seen_before_boot - ms(greatest(:delay_ms::bigint, other.watch_ms)))) AS excused
+  FROM workflows w JOIN node_sessions s ON s.node_id = w.subject
+ WHERE w.rollout_id = :rollout_id AND w.state = 'succeeded' AND NOT w.forgiven AND s.boot_id <> w.data ->> 'boot_id'
+ ORDER BY w.subject;
+
+-- name: rollout_watch.mark_after_halt
+-- other: under the rollout's lock; see `rollouts.forgive`
+UPDATE workflows SET data = data || '{"after_halt": true}' WHERE workflow_id = ANY (:workflow_ids::text[]);
 
 -- name: rollout_watch.resting
 -- other: read at each step of a rollout with a pause; the nodes whose pause is not over
@@ -26,10 +52,10 @@ SELECT count(*) AS nodes, to_ms(min(ended_at) + ms(:pause_ms)) AS first_ends_ms 
    AND ended_at > compute_now() - ms(:pause_ms) AND workflow_id <> ALL (:except_ids::text[]);
 
 -- name: rollout_watch.canaries
--- other: read at each step of a soak; a page of the canaries
+-- other: read at each step of a soak; a page of the canaries. One that had the change already has succeeded too
 SELECT w.workflow_id, w.subject, w.soak::text AS soak, coalesce(to_ms(w.ended_at), 0) AS ended_at_ms, s.session_epoch,
        coalesce(s.boot_id, '') AS boot_id, concat_ws(' ', s.gateway_id, s.cert_serial, s.trust_version) AS route,
-       t.report,
+       t.report, w.state = 'skipped' AS was_unchanged,
        ARRAY (SELECT d.type FROM node_conditions d WHERE d.node_id = w.subject AND d.status = 'true') AS conditions,
        CASE WHEN s.session_epoch <> (w.soak ->> 'session_epoch')::bigint THEN EXISTS (
          SELECT FROM node_events e WHERE e.node_id = w.subject AND e.journal_id = s.journal_id
@@ -42,7 +68,8 @@ SELECT w.workflow_id, w.subject, w.soak::text AS soak, coalesce(to_ms(w.ended_at
   JOIN nodes n ON n.node_id = w.subject AND n.state = 'connected'
   JOIN node_sessions s ON s.node_id = w.subject
   LEFT JOIN node_status t ON t.node_id = w.subject COLLATE "default"
- WHERE w.rollout_id = :rollout_id AND w.state = :state AND w.canary AND NOT w.forgiven
+ WHERE w.rollout_id = :rollout_id AND w.state IN (:state, 'skipped') AND w.canary AND NOT w.forgiven
+   AND (w.state <> 'skipped' OR w.reason = 'unchanged' AND :state = 'succeeded')
    AND (:workflow_ids::text[] IS NULL OR w.workflow_id = ANY (:workflow_ids::text[])) AND w.subject > :after
  ORDER BY w.subject LIMIT :page_size;
 

@@ -28,12 +28,14 @@ SELECT count(*) AS rollouts FROM rollouts WHERE ended_at IS NULL AND state = 'ru
 
 -- name: rollouts.open_ids
 -- other: read by the controller; includes paused and halted ones only while nodes are running, or at their deadline,
--- or if a paused one has no machine left; leaves out followers that have nothing to do
+-- or if they have a soak or drained hosts to watch, or if a paused one has no machine left; leaves out followers that
+-- have nothing to do
 SELECT r.rollout_id FROM rollouts r
  WHERE r.ended_at IS NULL
    AND (r.waits_for <> 'matches' OR r.step_error <> ''
         OR NOT still_allowed(coalesce(nullif(r.changed_by, ''), r.created_by), NULL))
    AND (r.state IN ('running', 'cancelled') OR r.changed_at < compute_now() - ms(:paused_max_ms)
+        OR r.soak_ms > 0 OR r.type = 'drain'
         OR EXISTS (SELECT FROM workflows w WHERE w.rollout_id = r.rollout_id AND w.state = 'running')
         OR r.state = 'paused' AND r.type IN ('inspect', 'check', 'deploy', 'wipe')
            AND NOT EXISTS (SELECT FROM workflows w WHERE w.rollout_id = r.rollout_id AND w.state = 'waiting'))
@@ -95,7 +97,8 @@ SELECT rollout_id, message FROM rollouts WHERE ended_at IS NULL AND state = 'hal
 WITH relevant AS (
   SELECT part.*,
          part.state IN ('failed', 'cancelled') AND (
-           part.tries = 0 OR part.reason IN ('away', 'not-taken') OR starts_with(part.reason, 'rejected-')
+           part.tries = 0 AND part.reason NOT IN ('unhealthy', 'unstable')
+           OR part.reason IN ('away', 'not-taken') OR starts_with(part.reason, 'rejected-')
            OR part.type = 'drain' AND part.data @> '{"phase": "draining"}') AS untried
     FROM unnest(ARRAY['waiting', 'running', 'succeeded', 'failed', 'skipped', 'cancelled']) AS s (state)
    CROSS JOIN unnest(ARRAY[true, false]) AS c (canary)
@@ -122,7 +125,7 @@ SELECT count(*) FILTER (WHERE w.state = 'waiting') AS waiting,
          AND NOT w.forgiven AND w.type NOT IN ('inspect', 'check', 'wipe')) AS canaries_lost,
        coalesce(to_ms(max(greatest(w.ended_at, w.soak_restarted_at)) FILTER (WHERE w.canary AND w.reason <> ALL (
          ARRAY['superseded', 'excluded']))), 0) AS last_canary_ended_at_ms,
-       coalesce(bool_or(NOT w.canary AND w.tries > 0), false) AS past_canaries
+       coalesce(bool_or(NOT w.canary AND w.tries > 0 OR w.canary AND w.data @> '{"soaked": true}'), false) AS past_canaries
   FROM relevant w;
 
 -- name: rollouts.ready
@@ -251,10 +254,12 @@ SELECT n.node_id, n.spec_body, t.report,
  WHERE n.node_id = ANY (:node_ids::text[]) AND n.spec_body IS NOT NULL;
 
 -- name: rollouts.forgive
--- other: an operator resumes the rollout; canaries remember which halt the operator has overruled
+-- other: an operator resumes the rollout; canaries remember which halt the operator has overruled. Harm that
+-- was found after the halt is left for the next one to report
 UPDATE workflows w
-   SET forgiven = true,
-       data = CASE WHEN w.canary AND r.reason IN ('canary-failed', 'no-canary')
+   SET forgiven = NOT w.data @> '{"after_halt": true}',
+       data = CASE WHEN w.data @> '{"after_halt": true}' THEN w.data - 'after_halt'
+                   WHEN w.canary AND r.reason IN ('canary-failed', 'no-canary')
                    THEN w.data || jsonb_build_object('resumed_from', r.reason) ELSE w.data END
   FROM rollouts r
  WHERE r.rollout_id = :rollout_id AND w.rollout_id = r.rollout_id
@@ -263,7 +268,12 @@ UPDATE workflows w
 
 -- name: rollouts.retry_failed
 -- other: an operator resumes the rollout; nodes that were given up as offline are retried too, but not those whose
--- change was made and then did harm. A drained host may still be disabled, so it does not wait for those untried
+-- change was made and then did harm. A drained host may still be disabled, so it does not wait for those untried.
+-- That resets its `tries`, so the canaries remember that their soak is over
+WITH soaked AS (
+  UPDATE workflows SET data = data || '{"soaked": true}'
+   WHERE rollout_id = :rollout_id AND type = 'drain' AND state = 'succeeded' AND canary
+     AND EXISTS (SELECT FROM workflows WHERE rollout_id = :rollout_id AND state = 'failed' AND NOT canary AND tries > 0))
 UPDATE workflows
    SET state = 'waiting', command_id = NULL, forgiven = false, reason = '', message = '', ended_at = NULL,
        revision = :revision, tries = CASE WHEN type = 'drain' THEN 0 ELSE tries END, data = data - 'resumed_from'

@@ -1,0 +1,151 @@
+"""A draining rollout watches its patched hosts for as long as it is open. The test plays the hosts."""
+
+import pytest
+
+from bettercompute.daemon.instances.migration.handover import RELEASED
+from bettercompute.store import conditions
+from tests.instances.migrating_hosts import hosts  # noqa: F401 - a fixture
+from tests.instances.patching import Patching
+from tests.instances.shop import api_context, context, folder, shop, store  # noqa: F401 - fixtures
+
+# ruff: noqa: F811 - fixtures
+
+
+@pytest.fixture
+async def patching(shop, hosts):
+    await shop.database.query("UPDATE node_sessions SET capabilities = capabilities || '{reboot}', boot_id = node_id")
+    await shop.database.query(
+        "INSERT INTO leases (name, token, started_at, expires_at, advertise_url, internal_url, version, stream_limit)"
+        " VALUES ('gw', '', compute_now() - interval '1 h', compute_now() + interval '900 h', '', '', '', 1)"
+    )
+    return Patching(shop, hosts)
+
+
+async def patch_h1_and_move_the_guest_back(patching):
+    """Stop just before the step that would send h2 its command."""
+    await patching.begin(canary="1", soak_ms=600_000)
+    await patching.finish_move("h1", "h2")
+    await patching.end_command()
+    await patching.work(after_s=1_000)
+    await patching.hosts.sign("h2", RELEASED)
+    for node_id in ("h1", "h2"):
+        await patching.hosts.sign(node_id)
+    await patching.shop.work()
+
+
+async def reboot(shop, node_id, boot_id):
+    await shop.database.query("UPDATE node_sessions SET last_seen = compute_now() WHERE node_id = $1", node_id)
+    await shop.database.query(
+        "UPDATE node_sessions SET boot_id = $2, session_epoch = session_epoch + 1 WHERE node_id = $1", node_id, boot_id
+    )
+
+
+async def disconnect(shop, node_id):
+    await shop.database.query(
+        "UPDATE nodes SET state = 'disconnected', state_changed_at = compute_now() WHERE node_id = $1", node_id
+    )
+    await shop.database.query("UPDATE node_sessions SET disconnected_at = compute_now() WHERE node_id = $1", node_id)
+
+
+async def break_driver(shop, node_id):
+    fault = conditions.NewCondition(
+        node_id=node_id, type="DriverUnhealthy", source="daemon", status="true", reason="", message=""
+    )
+    await conditions.set_all(shop.database, [fault])
+
+
+async def has_run(shop, node_id, kind, *, minutes_ago):
+    """Record another command that ran in the first boot of h1."""
+    await shop.database.query(
+        "INSERT INTO commands (id, node_id, kind, lane, seq, body, created_by, not_after, timeout_ms, state,"
+        " sent_boot_id, finished_at)"
+        " VALUES ('other', $1, $2, 1, 1000, '', 'anna', compute_now(), 1, 5, 'h1', compute_now() - ms($3))",
+        node_id,
+        kind,
+        minutes_ago * 60_000,
+    )
+
+
+@pytest.mark.parametrize("reason", ["unstable", "lost"])
+async def test_a_host_that_crashes_after_its_soak_halts_the_rollout(shop, patching, reason):
+    await patch_h1_and_move_the_guest_back(patching)
+    await (reboot(shop, "h1", "second") if reason == "unstable" else disconnect(shop, "h1"))
+    await patching.work(after_s=601)
+    assert (await patching.node()).startswith(f"failed {reason}")
+    assert (await patching.state(), await patching.sent(), await patching.enabled()) == ("halted", [], [])
+
+
+@pytest.mark.parametrize("cause", ["node.reboot", "script.root", "own script", "agent on its machine"])
+async def test_a_command_explains_one_reboot(shop, patching, cause):
+    await patch_h1_and_move_the_guest_back(patching)
+    if cause == "own script":
+        await shop.database.query(
+            "UPDATE commands SET kind = 'script.root', sent_boot_id = 'h1' WHERE kind = 'node.reboot'"
+        )
+    elif cause == "agent on its machine":
+        await reboot(shop, "old", "second")
+        await has_run(shop, "old", "node.reboot", minutes_ago=0)
+    else:
+        await has_run(shop, "h1", cause, minutes_ago=2)
+    await reboot(shop, "h1", "second")
+    await patching.work()
+    assert ((await patching.node()).startswith("succeeded"), await patching.sent()) == (True, ["h2"])
+    await reboot(shop, "h1", "third")
+    await patching.work()
+    assert (await patching.node()).startswith("failed unstable")
+
+
+@pytest.mark.parametrize(("kind", "minutes_ago"), [("script.root", 10), ("daemon.upgrade", 0)])
+async def test_an_old_or_harmless_command_explains_no_reboot(shop, patching, kind, minutes_ago):
+    await patch_h1_and_move_the_guest_back(patching)
+    await has_run(shop, "h1", kind, minutes_ago=minutes_ago)
+    await reboot(shop, "h1", "second")
+    await patching.work()
+    assert (await patching.node()).startswith("failed unstable")
+
+
+@pytest.mark.parametrize("harm", ["fault", "reboot"])
+async def test_a_paused_rollout_disables_a_broken_host_and_halts_when_resumed(shop, patching, harm):
+    await patching.begin(canary="1", soak_ms=600_000)
+    await patching.finish_move("h1", "h2")
+    await patching.end_command()
+    await shop.ask("POST", f"{patching.path}/pause")
+    await (break_driver(shop, "h1") if harm == "fault" else reboot(shop, "h1", "second"))
+    await patching.work(after_s=3_600)
+    assert (await patching.state(), await patching.enabled()) == ("paused", ["h2"])
+    await shop.ask("POST", f"{patching.path}/resume", {})
+    await patching.work()
+    assert (await patching.state(), await patching.moves()) == ("halted", 0)
+
+
+async def test_no_later_rollout_enables_an_excluded_host(shop, patching):
+    await patching.begin(["h1"])
+    await shop.ask("POST", f"{patching.path}/exclude", {"node_id": "h1"})
+    await patching.finish_move("h1", "h2")
+    await patching.begin(["h1"])
+    await patching.end_command()
+    assert (await patching.state(), await patching.enabled()) == ("succeeded", ["h2"])
+
+
+async def test_a_retry_does_not_reopen_the_soak(shop, patching):
+    await patch_h1_and_move_the_guest_back(patching)
+    await patching.work()
+    await patching.end_command(6)
+    await break_driver(shop, "h1")
+    await shop.ask("POST", f"{patching.path}/resume", {"retry_failed": True})
+    await patching.work()
+    assert ((await patching.node()).startswith("succeeded"), await patching.sent()) == (True, ["h2"])
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+async def test_a_draining_host_that_is_declared_lost_frees_its_slot(shop, patching, is_paused):
+    await patching.begin()
+    if is_paused:
+        await shop.ask("POST", f"{patching.path}/pause")
+    await disconnect(shop, "h1")
+    await patching.work(after_s=3_600)
+    await shop.ask("POST", "capacity/h1/lost", {"why": "burnt"})
+    await patching.work()
+    assert (await patching.node()).startswith("failed away")
+    assert "h1" not in await patching.enabled()
+    assert (await patching.node("h2")).startswith("waiting" if is_paused else "running")
