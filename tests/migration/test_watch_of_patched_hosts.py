@@ -3,6 +3,7 @@
 import pytest
 
 from bettercompute.daemon.instances.migration.handover import RELEASED
+from bettercompute.protocol.capabilities import SCRIPT
 from bettercompute.store import conditions
 from tests.instances.migrating_hosts import hosts  # noqa: F401 - a fixture
 from tests.instances.patching import Patching
@@ -75,14 +76,10 @@ async def test_a_host_that_crashes_after_its_soak_halts_the_rollout(shop, patchi
     assert (await patching.state(), await patching.sent(), await patching.enabled()) == ("halted", [], [])
 
 
-@pytest.mark.parametrize("cause", ["node.reboot", "script.root", "own script", "agent on its machine"])
+@pytest.mark.parametrize("cause", ["node.reboot", "script.root", "agent on its machine"])
 async def test_a_command_explains_one_reboot(shop, patching, cause):
     await patch_h1_and_move_the_guest_back(patching)
-    if cause == "own script":
-        await shop.database.query(
-            "UPDATE commands SET kind = 'script.root', sent_boot_id = 'h1' WHERE kind = 'node.reboot'"
-        )
-    elif cause == "agent on its machine":
+    if cause == "agent on its machine":
         await reboot(shop, "old", "second")
         await has_run(shop, "old", "node.reboot", minutes_ago=0)
     else:
@@ -93,6 +90,21 @@ async def test_a_command_explains_one_reboot(shop, patching, cause):
     await reboot(shop, "h1", "third")
     await patching.work()
     assert (await patching.node()).startswith("failed unstable")
+
+
+async def test_the_script_of_its_own_turn_explains_one_late_reboot(shop, patching):
+    await shop.database.query("UPDATE node_sessions SET capabilities = capabilities || $1::text[]", [SCRIPT])
+    await patching.begin(["h2", "old"], kind="script.root", payload={"argv": ["patch"]}, pause_ms=3_600_000)
+    await shop.database.query(
+        "UPDATE commands SET state = 5, finished_at = compute_now(), sent_boot_id = 'h2' WHERE kind = 'script.root'"
+    )
+    for after_s in (0, 301):
+        await patching.work(after_s=after_s)
+    await patching.end_check()
+    for boot_id, outcome in (("second", "succeeded"), ("third", "failed unstable")):
+        await reboot(shop, "h2", boot_id)
+        await patching.work()
+        assert (await patching.node("h2")).startswith(outcome)
 
 
 @pytest.mark.parametrize(("kind", "minutes_ago"), [("script.root", 10), ("daemon.upgrade", 0)])
