@@ -158,3 +158,44 @@ async def test_a_recovery_keeps_the_private_address_and_name_server_and_names_no
     assert recovered["instance"]["addresses"] == ["10.0.0.1"]
     assert not [text for text in recovered["loses"] if "--host-is-off" in text]
     assert (await cloud.entry("app")).networks[0].nameservers == ["10.0.0.53"]
+
+
+@pytest.mark.parametrize("network", ["twin", "front"])
+async def test_a_vm_that_leaves_and_joins_at_the_same_address_keeps_its_default_route(cloud, shop, network):
+    await cloud.add("twin", within="10.0.0.0/24")
+    await cloud.order("app", "front")
+
+    await shop.ask("PATCH", "instances/app", {"leave": ["front"], "join": [network], "restart": True})
+
+    assert nics(await cloud.entry("app")) == [("eth0", "10.0.0.1/24", "10.0.0.254")]
+
+
+@pytest.mark.parametrize("settings", [{"gateway": "10.0.0.9"}, {"nameservers": ["10.0.0.53"]}], ids=str)
+async def test_a_vm_gets_the_settings_of_its_new_network_at_the_same_address(cloud, shop, settings):
+    await cloud.add("twin", within="10.0.0.0/24")
+    await cloud.set("twin", **settings)
+    before = await cloud.order("app", "front")
+    change = {"leave": ["front"], "join": ["twin"]}
+    assert "only with a boot" in await shop.refused("PATCH", "instances/app", change)
+
+    await shop.ask("PATCH", "instances/app", change | {"restart": True})
+
+    entry = await cloud.entry("app")
+    assert entry.private_cards[0].gateway == settings.get("gateway", "10.0.0.254")
+    assert entry.networks[0].nameservers == settings.get("nameservers", before.networks[0].nameservers)
+    assert entry.addresses_changed_at_ms
+
+
+async def test_a_vm_that_joins_its_network_again_restarts_only_for_another_gateway(cloud, shop):
+    before = await cloud.order("app", "front")
+    change = {"leave": ["front"], "join": ["front"]}
+    await shop.ask("PATCH", "instances/app", change)
+    assert await cloud.entry("app") == before
+
+    await cloud.set("front", gateway="10.0.0.9")
+    await shop.ask("PATCH", "instances/app", {"join": ["front"]})
+    assert await cloud.entry("app") == before
+    assert "only with a boot" in await shop.refused("PATCH", "instances/app", change)
+    await shop.ask("PATCH", "instances/app", change | {"restart": True})
+    entry = await cloud.entry("app")
+    assert (entry.private_cards[0].gateway, bool(entry.addresses_changed_at_ms)) == ("10.0.0.9", True)

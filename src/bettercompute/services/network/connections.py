@@ -140,9 +140,15 @@ async def connect(
 
 def _have_nics_changed(before: messages.InstanceSpec, after: messages.InstanceSpec) -> bool:
     """Return whether the private NICs differ in a way for which a running guest must restart."""
-    old = [(nic.slot, nic.address, nic.mtu, nic.mac_address) for nic in before.private_cards]
-    new = [(nic.slot, nic.address, nic.mtu, nic.mac_address) for nic in after.private_cards]
+    old = [(_addressing(nic), nic.slot, nic.mtu, nic.mac_address) for nic in before.private_cards]
+    new = [(_addressing(nic), nic.slot, nic.mtu, nic.mac_address) for nic in after.private_cards]
     return old != new
+
+
+def _addressing(nic: messages.PrivateCard) -> tuple[str, str, str]:
+    """Return a NIC's network, IP address and gateway. The address alone is ambiguous, as networks may share a range."""
+    # By name: a network that a restored database has forgotten may have been added again under another id.
+    return nic.name, nic.address, nic.gateway
 
 
 async def _update_default_route(queries: Queries, spec: messages.InstanceSpec, held: Instance) -> None:
@@ -150,11 +156,11 @@ async def _update_default_route(queries: Queries, spec: messages.InstanceSpec, h
 
     If the primary NIC changes, cloud-init must configure the network again, or the guest would be unreachable.
     """
-    if [nic.address for nic in spec.private_cards] == [nic.address for nic in held.entry.private_cards]:
+    if list(map(_addressing, spec.private_cards)) == list(map(_addressing, held.entry.private_cards)):
         return
     await private_networks.set_spec_default_route(queries, spec)
     before, after = (private_cards.find_primary_nic(version) for version in (held.entry, spec))
-    if after is not None and (before is None or before.address != after.address):
+    if after is not None and (before is None or _addressing(before) != _addressing(after)):
         # This timestamp makes cloud-init configure the network again.
         spec.addresses_changed_at_ms = spec.changed_at_ms
 
