@@ -10,6 +10,7 @@ from bettercompute.billing.tariff import gpu_model_name_for_meter, gpu_price
 from bettercompute.capacity import gpus
 from bettercompute.errors import Refused
 from bettercompute.protocol import capabilities, gpu_models, messages
+from bettercompute.services.bookings import lifecycle
 from bettercompute.services.capacity import room as rooms
 from bettercompute.services.doctor import gpu_prices
 from bettercompute.services.doctor.finding import DoctorContext, Level
@@ -17,6 +18,7 @@ from bettercompute.store import instances, nodes
 from tests.instances.made_up_hosts import host_room
 from tests.instances.reporting_plane import status
 from tests.instances.shop import GIB, HOUR_MS, api_context, context, folder, shop, store  # noqa: F401 - fixtures
+from tests.instances.shop_gpus import gpus as fleet  # noqa: F401 - fixture
 
 H100, FORMER = "NVIDIA H100 80GB HBM3", "GH100 [H100 SXM5 80GB]"
 PLAIN, TI = "GA104 [GeForce RTX 3070]", "GA104 [GeForce RTX 3070 Ti]"
@@ -26,7 +28,8 @@ async def lists(shop, model):
     """Let the host list four GPUs under this name, and run its instances."""
     room = host_room()
     room.takes_assignments = True
-    room.devices.extend(messages.HostDevice(device_id=f"0000:4{number}:00.0", model=model) for number in range(4))
+    for number in range(4):
+        room.devices.add(device_id=f"0000:4{number}:00.0", model=model, uuid=f"GPU-{number}")
     held = [one.entry for one in await instances.of_host(shop.database, "h1", statuses=())]
     statuses = [status(entry, entry.state, made=True) for entry in held]
     await shop.signs("h1", *statuses, at_ms=shop.now_ms, room=room, knows_assignments=True)
@@ -63,7 +66,7 @@ async def test_an_order_and_a_price_by_either_name_find_the_gpu(shop, listed, na
     await sell(shop, listed, {"*": "0.50", name: "2.50"})
     await order(shop, "vm", name, listed=listed)
     assert await hourly(shop) == {"vm": Decimal("2.50")}
-    assert (await doctor(shop)).level is (Level.OK if name == "H100" else Level.WARNING)
+    assert (await doctor(shop)).level is Level.OK
 
 
 async def test_an_instance_that_0_5_0_has_sold_keeps_its_price_and_the_doctor_says_so(shop):
@@ -153,6 +156,13 @@ async def test_a_variant_that_0_5_0_has_sold_keeps_its_price_and_the_doctor_says
     assert f"instances pay another price for {TI}" in (await doctor(shop)).sentence
 
 
+async def test_the_doctor_names_the_instances_that_a_split_price_misses(shop):
+    await sell(shop, H100, {"H100": "2.50"})
+    await order(shop, "vm", "H100", listed=H100)
+    await shop.ask("PATCH", "prices", {"gpus": {"H100": None, "H100 SXM5": "3"}})
+    assert f"instances pay the general price for {H100}" in (await doctor(shop)).sentence
+
+
 def test_no_name_stands_for_two_models():
     assert all(gpu_models.current_name(name) == row[0] for row in gpu_models._NAMES.values() for name in row)
 
@@ -166,8 +176,8 @@ def test_no_name_stands_for_two_models():
         (["H100"], [H100, "nvidia"], Level.WARNING, "named only nvidia"),
         (["H100"], [H100, "nvidia 10de:3041"], Level.WARNING, "named only nvidia 10de:3041"),
         (["H100", "10de:3041"], [H100, "nvidia 10de:3041"], Level.OK, "every GPU has a price"),
-        (["GH100"], [H100], Level.WARNING, f"only a former name of {H100}"),
-        (["H100", "H100 SXM5"], [H100], Level.WARNING, f"bookings of {H100} get a less exact price"),
+        (["GH100"], [H100], Level.OK, "every GPU has a price"),
+        (["H100", "H100 SXM5"], [H100], Level.OK, "every GPU has a price"),
         (["RTX 3070", "RTX 3070 Ti"], [PLAIN, TI], Level.OK, "every GPU has a price"),
         (["RTX 3070"], [PLAIN, TI], Level.WARNING, f"the price of another model applies to {TI}"),
     ],
@@ -176,3 +186,62 @@ def test_the_doctor_compares_prices_with_gpus(priced, listed, level, words):
     prices = {f"gpu:{name}": price for price, name in enumerate(("*", *priced))}
     finding = gpu_prices.build_finding(prices, listed=listed, billed=[])
     assert (finding.level, words in finding.sentence) == (level, True), finding
+
+
+@pytest.mark.parametrize(
+    ("listed", "name", "others"),
+    [
+        (H100, "H100 SXM5", {}),
+        (H100, "H100 SXM5", {"*": "1", "H100": "2"}),
+        (FORMER, "H100 SXM5", {"*": "1"}),
+        ("NVIDIA H200", "H200 SXM", {"*": "1"}),
+    ],
+)
+async def test_a_booking_costs_the_price_under_any_name_of_its_gpu(shop, listed, name, others):
+    await sell(shop, listed, others | {name: "3"})
+    quote = await shop.ask("GET", "quotes/booking", gpus=1, model=name, duration_ms=HOUR_MS)
+    assert (quote["price"], quote["model"]) == ("3.00", gpu_models.current_name(listed))
+    made = await shop.ask("POST", "bookings", {"gpus": 1, "model": name, "duration_ms": HOUR_MS, "owner": "acme"})
+    path = f"bookings/{made['booking_id']}"
+    assert (await shop.ask("GET", f"{path}/quote"))["price"] == "3.00"
+    assert made["model"] == quote["model"]
+    assert (await doctor(shop)).level is Level.OK
+
+
+@pytest.mark.parametrize(("is_old", "price"), [(False, 3), (True, 1)], ids=["new", "made by 0.5.0"])
+async def test_a_booking_keeps_its_price_on_other_gpus(shop, fleet, is_old, price):
+    await shop.ask("POST", "capacity/disable", {"node_ids": ["h1"]})
+    await shop.allow(gpus=8)
+    await shop.ask("PATCH", "prices", {"gpus": {"*": "1", "H100": None, "H100 SXM5": "3"}})
+    await fleet.add("g1")
+    first = await fleet.book(gpus=4)
+    booking = await fleet.book(gpus=4, hours=2, after=first)
+    if is_old:
+        await shop.database.query("UPDATE allocation_devices SET model = $1", H100)
+    await shop.turn_to(shop.now_ms + 60_000)
+    await shop.ask("PATCH", "prices", {"gpus": {"H100 SXM5": None, "HBM3": "9"}})
+
+    await fleet.ask(lifecycle.extend, first.booking_id, until_ms=first.ends_at_ms + HOUR_MS)
+    assert "moved" in await fleet.events(booking)
+    await fleet.add("g2")
+    await shop.ask("POST", f"bookings/{booking.booking_id}/repair", {"replace": ["g1"], "node_id": "g2"})
+
+    await shop.turn_to(booking.starts_at_ms)
+    await fleet.becomes(booking, "active")
+    await shop.turn_to(shop.now_ms + HOUR_MS)
+    items = (await shop.ask("GET", "ledger/costs", owner="acme"))["items"]
+    assert {Decimal(one["price"]) for one in items if one["resource_id"] == booking.booking_id} == {price}
+
+
+async def test_a_booking_that_only_its_node_knows_gets_the_price_under_an_alias(shop, fleet):
+    await shop.ask("POST", "capacity/disable", {"node_ids": ["h1"]})
+    await shop.allow(gpus=8)
+    await shop.ask("PATCH", "prices", {"gpus": {"*": "1", "H100": None, "H100 SXM5": "3"}})
+    node = await fleet.add("g1")
+    booking = await fleet.becomes(await fleet.book(), "active")
+    for table in ("allocation_devices", "allocations", "bookings"):
+        await shop.database.query(f"DELETE FROM {table}")
+
+    await fleet.signs(node.statement())
+
+    assert (await shop.ask("GET", f"bookings/{booking.booking_id}/quote"))["price"] == "3.00"

@@ -8,7 +8,7 @@ a plan, a GPU model, a licence, or the pool of a volume.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
 from typing import Final, NamedTuple
 
@@ -91,9 +91,13 @@ class Tariff:
         """Return the plan of an instance. None: it has none, or a restored database has forgotten it."""
         return self._plans.get((meter.item, meter.plan_version))
 
+    def prices_at(self, at_ms: int) -> Mapping[str, int]:
+        """Return the price list that is in force at a moment."""
+        return self._prices[bisect_right(self._starts_ms, at_ms)]
+
     def frozen(self, at_ms: int) -> Tariff:
         """Return a tariff in which the prices of one moment apply at all times."""
-        return Tariff(self._plans.values(), [PriceList(0, self._prices[bisect_right(self._starts_ms, at_ms)])])
+        return Tariff(self._plans.values(), [PriceList(0, self.prices_at(at_ms))])
 
     def spans(self, meter: Meter, from_ms: int, until_ms: int) -> Iterator[tuple[int, int, Rate]]:
         """Split a period where the price list changes, and yield the start, the end and the rate of each part."""
@@ -105,7 +109,7 @@ class Tariff:
 
     def rate(self, meter: Meter, *, at_ms: int) -> Rate:
         """Return the rate of a meter at a moment."""
-        prices = self._prices[bisect_right(self._starts_ms, at_ms)]
+        prices = self.prices_at(at_ms)
         if meter.kind == Kind.INSTANCE:
             return _of_plan(self.plan_of(meter)) if meter.plan_version else _by_size(meter, prices)
         if meter.kind == Kind.BACKUP_PLAN:
@@ -164,6 +168,12 @@ def gpu_model_name_for_meter(model: str, prices: Mapping[str, int]) -> str:
         if gpus.find_most_specific_name(alias, priced_names) == best_priced_name:
             return alias
     return best_priced_name or model
+
+
+def gpu_model_name_for_booking(model: str, prices: Mapping[str, int], *, billed: Collection[str]) -> str:
+    """Return the model name to store with a booking's GPU. A name that it is `billed` under stays, with its price."""
+    kept = (name for name in gpu_models.names_of(model) if name in billed)
+    return next(kept, None) or gpu_model_name_for_meter(model, prices)
 
 
 def gpu_price(model: str, prices: Mapping[str, int]) -> int | None:

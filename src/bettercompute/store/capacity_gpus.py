@@ -13,6 +13,7 @@ import hashlib
 import json
 from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache
+from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
@@ -45,6 +46,14 @@ __all__ = [
     "slots",
     "sold",
 ]
+
+
+class BookingBilling(NamedTuple):
+    """When a booking was made, some of its allocations, and the model names under which its GPUs are billed."""
+
+    made_at_ms: int
+    allocation_ids: Sequence[str]
+    billed_names: Sequence[str]
 
 
 async def complete(queries: Queries, hosts: Mapping[str, Host]) -> None:
@@ -175,16 +184,27 @@ async def billed_models(queries: Queries) -> set[str]:
     return {row["item"] for row in await queries.fetch("capacity_gpus.billed_models")}
 
 
+async def list_booking_billing(queries: Queries, *, allocation_ids: Sequence[str]) -> list[BookingBilling]:
+    """Return these allocations by booking, with what decides the price of their GPUs."""
+    rows = await queries.fetch("capacity_gpus.booking_billing", allocation_ids=list(allocation_ids))
+    return [BookingBilling(row["made_at_ms"], row["allocation_ids"], row["billed_names"]) for row in rows]
+
+
+async def describe_devices(
+    queries: Queries, *, node_id: str, device_ids: Sequence[str]
+) -> Sequence[messages.HostDevice]:
+    """Return devices as their node has last listed them. One that it does not list has only its id."""
+    listed = await get_reported_devices(queries, node_id=node_id)
+    return gpus.offered(listed.get(device_id) or messages.HostDevice(device_id=device_id) for device_id in device_ids)
+
+
 async def adopt_devices(
     transaction: Transaction, *, node_id: str, allocation_id: str, device_ids: Sequence[str], take: bool = True
 ) -> None:
     """Give an allocation the devices that its node says it has, also those that the node does not list."""
     if not device_ids:
         return
-    listed = await get_reported_devices(transaction, node_id=node_id)
-    devices = gpus.offered(
-        listed.get(device_id) or messages.HostDevice(device_id=device_id) for device_id in device_ids
-    )
+    devices = await describe_devices(transaction, node_id=node_id, device_ids=device_ids)
     await put_devices(transaction, {allocation_id: devices}, take=take)
 
 

@@ -212,9 +212,9 @@ async def _insert_missing_rows(
         ):
             new.add(allocation.booking_id)
         has_other_gpus = stored_devices.get(allocation.allocation_id, allocation.devices) != allocation.devices
-        if has_other_gpus:
-            await capacity_gpus.drop_devices(transaction, [allocation.allocation_id])
-        if not await calendar.adopt_assignment(transaction, node.node_id, allocation.entry):
+        if not await calendar.adopt_assignment(
+            transaction, node.node_id, allocation.entry, has_other_gpus=has_other_gpus
+        ):
             raise Bug(
                 f"allocation {allocation.allocation_id} is another node's, although it was looked up under the lock"
             )

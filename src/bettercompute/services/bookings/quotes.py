@@ -13,6 +13,7 @@ from bettercompute.billing import booking_limits, quotas, quotes
 from bettercompute.billing.charges import Line
 from bettercompute.billing.quotas import Holding
 from bettercompute.billing.quotes import BookedGpus
+from bettercompute.billing.tariff import gpu_model_name_for_meter
 from bettercompute.capacity import calendar
 from bettercompute.capacity.booking_states import Allocation, State
 from bettercompute.capacity.calendar import BookingDemand
@@ -59,13 +60,15 @@ async def quote_new_booking(queries: Queries, demand: BookingDemand, *, customer
     if not outcome.chosen:
         raise requested_outcome.refusal()
     delivery = Delivery(demand.starts_at_ms, demand.ends_at_ms, handed_over_ms=demand.starts_at_ms, outages=())
-    parts = [BookedGpus(pick.model, pick.device_ids, delivery) for pick in outcome.chosen]
+    tariff, model = await catalog.tariff(queries), outcome.chosen[0].model
+    billed_name = gpu_model_name_for_meter(model, tariff.prices_at(now_ms))
+    parts = [BookedGpus(billed_name, pick.device_ids, delivery) for pick in outcome.chosen]
     return BookingQuote(
-        model=parts[0].model,
+        model=model,
         total_gpus=sum(len(part.device_ids) for part in parts),
         starts_at_ms=demand.starts_at_ms,
         ends_at_ms=demand.ends_at_ms,
-        lines=quotes.quote_booking_lines(parts, await catalog.tariff(queries), made_at_ms=now_ms),
+        lines=quotes.quote_booking_lines(parts, tariff, made_at_ms=now_ms),
         former_lines=[],
         is_postponed=not requested_outcome.chosen,
     )

@@ -14,9 +14,9 @@ from bettercompute import telemetry
 from bettercompute.capacity.booking_states import Allocation, cause_of, is_at_risk, state_of
 from bettercompute.capacity.rearranging import Moves, Slot
 from bettercompute.models.times import rfc3339
-from bettercompute.services.capacity import room
+from bettercompute.services.capacity import booked_gpus, room
 from bettercompute.services.context import ServiceContext
-from bettercompute.store import bookings, capacity_gpus, outbox
+from bettercompute.store import bookings, outbox
 from bettercompute.store.bookings import Booking
 from bettercompute.store.database import Transaction
 
@@ -95,9 +95,7 @@ async def rearrange(
     """Move allocations that have not begun to other GPUs of their node. The caller holds the node's lock."""
     if not moves:
         return
-    await capacity_gpus.drop_devices(transaction, moves)
-    # `take=False` assigns the GPUs without making the allocations their holders yet.
-    await capacity_gpus.put_devices(transaction, moves, take=False)
+    await booked_gpus.assign(transaction, moves, drops_former=True)
     allocation_by_booking = {slot.booking_id: slot.allocation_id for slot in slots if slot.allocation_id in moves}
     events = []
     for booking in await bookings.get_many(transaction, allocation_by_booking):

@@ -23,7 +23,7 @@ from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused, Unavailable
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
-from bettercompute.services.capacity import room
+from bettercompute.services.capacity import booked_gpus, room
 from bettercompute.store import capacity, capacity_gpus, controller_runs
 from bettercompute.store.database import Queries, Transaction
 
@@ -72,7 +72,7 @@ async def book(
     await capacity_gpus.insert_booked(transaction, granted, node_ids, booking_id=booking_id, model=model)
     devices = {allocation_id: pick.devices for allocation_id, pick in picks.items()}
     # Assign the GPUs, but do not make the booking their current holder yet.
-    await capacity_gpus.put_devices(transaction, devices, take=False)
+    await booked_gpus.assign(transaction, devices)
     if demand.memory_bytes:
         await room.settle(transaction, list(node_ids.values()), with_gpus=False)
     await room.mark(transaction, list(node_ids.values()))
@@ -142,18 +142,20 @@ async def extend(
     return list(hold_by_node)
 
 
-async def adopt_assignment(transaction: Transaction, node_id: str, entry: messages.DeviceAssignment) -> bool:
+async def adopt_assignment(
+    transaction: Transaction, node_id: str, entry: messages.DeviceAssignment, *, has_other_gpus: bool = False
+) -> bool:
     """Count an assignment that the node reports, even if it does not fit.
 
-    The caller holds the node's lock, and the booking's row exists.
+    The caller holds the node's lock, and the booking's row exists. With `has_other_gpus`, the reported GPUs replace the
+    stored ones.
 
     A known allocation keeps its state. False: its id is another node's, another booking's or an instance's.
     """
     if not await capacity_gpus.adopt_booked(transaction, entry, node_id=node_id):
         return False
-    await capacity_gpus.adopt_devices(
-        transaction, node_id=node_id, allocation_id=entry.allocation_id, device_ids=entry.device_ids
-    )
+    devices = await capacity_gpus.describe_devices(transaction, node_id=node_id, device_ids=entry.device_ids)
+    await booked_gpus.assign(transaction, {entry.allocation_id: devices}, take=True, drops_former=has_other_gpus)
     await room.settle(transaction, [node_id])
     return True
 

@@ -2,7 +2,7 @@
 
 A price is set for a *name*, which may be only some words of a model, such as `H100`. A GPU that matches no name gets
 the *general price*. A *meter* bills one item of an instance, and keeps the GPU's model name from when it was created.
-Prices for new instances also match a model's aliases (`closest_name`). Bookings and existing meters match only the one
+Prices for new instances and bookings also match a model's aliases (`closest_name`). Existing meters match only the one
 name that they have (`find_most_specific_name`).
 """
 
@@ -42,13 +42,10 @@ def build_finding(found: Mapping[str, int], *, listed: Collection[str], billed: 
     priced_names = priced_models(found)
     priced_name_by_model = {model: closest_name(model, priced_names) for model in listed}
     at_general_price = [model for model in listed if not priced_name_by_model[model]]
-    # A name with brackets comes from pci.ids. Such a GPU has no driver loaded, and so cannot be booked.
-    bookable = [model for model in listed if priced_name_by_model[model] and "[" not in model]
     if unused := [name for name in priced_names if listed and not _matches_any_model(name, [*listed, *billed])]:
         problems[f"no GPU has the name in the price for {_named(unused)}"] = (
             "set it for a name that `capacity show NODE` lists, and remove it with `prices set --gpu 'MODEL=none'`"
         )
-    problems |= _booking_problems(found, bookable)
     # For example, an RTX 3070 Ti gets the price for `RTX 3070`, although the fleet has plain RTX 3070s too.
     if variants := [
         model
@@ -65,21 +62,6 @@ def build_finding(found: Mapping[str, int], *, listed: Collection[str], billed: 
     if problems:
         return warning("; ".join(filter(None, [*problems, unpriced_note])), cure="; ".join(problems.values()))
     return ok(unpriced_note or "every GPU has a price of its own")
-
-
-def _booking_problems(price_list: Mapping[str, int], bookable: Collection[str]) -> dict[str, str]:
-    """Return the cases in which a booking pays another price for a GPU than an instance, each with its fix."""
-    names = priced_models(price_list)
-    problems: dict[str, str] = {}
-    if renamed := [model for model in bookable if not find_most_specific_name(model, names)]:
-        problems[f"only a former name of {_named(renamed)} has a price, which bookings do not get"] = (
-            "set that price for the present name too"
-        )
-    if inexact := [model for model in bookable if model not in renamed and _has_another_price(model, price_list)]:
-        problems[f"bookings of {_named(inexact)} get a less exact price than instances"] = (
-            "set a price for that full name"
-        )
-    return problems
 
 
 def _billing_problems(price_list: Mapping[str, int], billed: Collection[str]) -> dict[str, str]:

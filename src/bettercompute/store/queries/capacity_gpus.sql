@@ -115,6 +115,15 @@ SELECT room FROM capacity WHERE room IS NOT NULL;
 -- other: read; a plan includes its GPUs
 SELECT DISTINCT item FROM intervals WHERE until IS NULL AND kind = 'gpu' AND plan_version = 0;
 
+-- name: capacity_gpus.booking_billing
+-- other: read under the locks of these allocations; the names are those of the whole booking, with its ended allocations
+SELECT to_ms(b.created_at) AS made_at_ms, array_agg(a.allocation_id) AS allocation_ids,
+       ARRAY (SELECT DISTINCT d.model FROM allocations o JOIN allocation_devices d USING (allocation_id)
+               WHERE o.booking_id = b.booking_id) AS billed_names
+  FROM allocations a JOIN bookings b ON b.booking_id = a.booking_id
+ WHERE a.allocation_id = ANY (:allocation_ids::text[])
+ GROUP BY b.booking_id ORDER BY b.booking_id;
+
 -- name: capacity_gpus.model_of
 -- other: read
 SELECT coalesce(max(model), '') AS model FROM allocation_devices WHERE allocation_id = :allocation_id;
