@@ -211,11 +211,15 @@ async def test_a_booking_costs_the_price_under_any_name_of_its_gpu(shop, listed,
 @pytest.mark.parametrize(("is_old", "price"), [(False, 3), (True, 1)], ids=["new", "made by 0.5.0"])
 async def test_a_booking_keeps_its_price_on_other_gpus(shop, fleet, is_old, price):
     await shop.ask("POST", "capacity/disable", {"node_ids": ["h1"]})
-    await shop.allow(gpus=8)
+    await shop.allow(gpus=16)
     await shop.ask("PATCH", "prices", {"gpus": {"*": "1", "H100": None, "H100 SXM5": "3"}})
     await fleet.add("g1")
     first = await fleet.book(gpus=4)
+    # While this one takes the other half of the node, the next booking must follow the first on its GPUs.
+    other = await fleet.book(gpus=4, hours=3)
     booking = await fleet.book(gpus=4, hours=2, after=first)
+    await fleet.ask(lifecycle.end, other.booking_id)
+    await fleet.becomes(other, "ended")
     if is_old:
         await shop.database.query("UPDATE allocation_devices SET model = $1", H100)
     await shop.turn_to(shop.now_ms + 60_000)
@@ -235,13 +239,15 @@ async def test_a_booking_keeps_its_price_on_other_gpus(shop, fleet, is_old, pric
 
 async def test_a_booking_that_only_its_node_knows_gets_the_price_under_an_alias(shop, fleet):
     await shop.ask("POST", "capacity/disable", {"node_ids": ["h1"]})
-    await shop.allow(gpus=8)
+    await shop.allow(gpus=16)
     await shop.ask("PATCH", "prices", {"gpus": {"*": "1", "H100": None, "H100 SXM5": "3"}})
     node = await fleet.add("g1")
     booking = await fleet.becomes(await fleet.book(), "active")
-    for table in ("allocation_devices", "allocations", "bookings"):
-        await shop.database.query(f"DELETE FROM {table}")
+    await shop.database.query("DELETE FROM allocation_devices WHERE node_id = 'g1'")
+    await shop.database.query("DELETE FROM allocations WHERE node_id = 'g1'")
+    await shop.database.query("DELETE FROM bookings")
 
     await fleet.signs(node.statement())
+    await fleet.becomes(booking, "active")  # the node sends the assignment when its spec lacks it
 
     assert (await shop.ask("GET", f"bookings/{booking.booking_id}/quote"))["price"] == "3.00"
