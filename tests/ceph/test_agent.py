@@ -204,6 +204,18 @@ async def test_a_check_names_what_is_wrong_and_leaves_nothing(lab, monkeypatch):
 
 
 @pytest.mark.long
+async def test_a_check_warns_of_a_monitor_that_the_agents_configuration_lacks(tmp_path):
+    with (
+        namespaces.site() as site,
+        ceph_cluster(site.router, tmp_path / "ceph", others={HOST: site.host}) as ceph,
+    ):
+        lab, old = Lab(ceph, {}), tmp_path / "old.conf"
+        old.write_text(ceph.config.read_text().replace(f",v2:{HOST}:3300", ""))
+        assert await lab.failed_checks() == lab.known_gaps()
+        assert await lab.failed_checks(ceph.port(config=old)) == {"monitors": "monitors-missing", **lab.known_gaps()}
+
+
+@pytest.mark.long
 async def test_an_object_whose_name_is_no_text_keeps_no_disk_from_being_removed(lab):
     cluster = lab.ceph.port()
     image = await cluster.create_image(IMAGE, size_bytes=1 << 24)

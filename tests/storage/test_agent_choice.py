@@ -81,3 +81,23 @@ async def test_a_failed_status_spares_disks_the_wait_for_that_agent(faults, stor
 
     faults["s2"] = "still-open"
     assert await agents_of_new_volume(storage, "busy") == ["s2"], "another agent would give the same answer"
+
+
+@pytest.mark.long
+async def test_a_paused_vm_is_backed_up_although_the_first_agent_takes_no_snapshots(faults, storage, monkeypatch):
+    await storage.add_pool(hosts=("h1",), agents=("s1", "s2"))
+    web = await storage.create("web", pool="fast", volumes=[GIB])
+    attempt, seen = StorageAgent._attempt, []
+
+    async def refuse(*_):
+        raise HandlerFailed("ceph-failed", "rbd is broken")
+
+    async def with_first_broken(agent, kind, payload, cluster):
+        if kind == "storage.disk":
+            seen.append(agent)
+            if agent is seen[0]:
+                cluster = type("Broken", (type(cluster),), {"create_snapshot": refuse})(storage.ceph, "fast")
+        return await attempt(agent, kind, payload, cluster)
+
+    monkeypatch.setattr(StorageAgent, "_attempt", with_first_broken)
+    assert (await back_up(storage, web, name="nightly"))["state"] == "succeeded"

@@ -42,9 +42,10 @@ def test_which_releases_of_ceph_keep_keys_apart(version, is_fixed):
     assert has_key_fix(version) is is_fixed
 
 
-async def test_an_upgrade_of_ceph_is_checked_and_doctor_and_the_pool_say_what_was_found(storage, monkeypatch):
+@pytest.mark.parametrize("change", [{"ceph_version": "18.2.7"}, {"monitors": ("192.0.2.8:3300", "192.0.2.9:3300")}])
+async def test_a_change_of_ceph_is_checked_and_doctor_and_the_pool_say_what_was_found(storage, monkeypatch, change):
     async def describe(cluster):
-        return replace(await described(cluster), ceph_version="18.2.7")
+        return replace(await described(cluster), **change)
 
     async def check(_):
         return [messages.HostCheck(name="key-snapshot", outcome="warning", message="snapshots are exposed")]

@@ -1,11 +1,17 @@
 """Backups and snapshots of pooled instances, on the simulated Ceph."""
 
 import asyncio
+import math
+from types import SimpleNamespace
 
 import pytest
 
+from bettercompute.daemon.instances import rules
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.daemon.instances.storage import instance_snapshots
+from bettercompute.daemon.storage.cluster import CephTimeout
+from bettercompute.daemon.storage.simulated import SimulatedCluster
+from bettercompute.services.storage import reconciler
 from bettercompute.vms.storage.pool_snapshots import subject_of
 from tests.instances.backup_requests import back_up
 from tests.instances.hosting_site import GIB, until
@@ -200,3 +206,92 @@ async def test_a_snapshot_of_many_disks_gets_more_time(storage, monkeypatch):
     monkeypatch.setattr(instance_snapshots, "_HELD_S_MAX", 1)
     monkeypatch.setattr(instance_snapshots.InstanceSnapshots, "_ask", lambda *_: asyncio.Event().wait())
     assert "within 2 seconds" in (await back_up(storage, web))["message"]
+
+
+@pytest.fixture
+def failing(monkeypatch):
+    """`rbd snap create` times out `failing.times` times. `failing.names` are the snapshots for which it has."""
+    create, failing = SimulatedCluster.create_snapshot, SimpleNamespace(times=0, names=[])
+
+    async def unless_failing(cluster, image, name):
+        if len(failing.names) < failing.times and subject_of(name):
+            failing.names.append(name)
+            raise CephTimeout("Ceph has not answered")
+        return await create(cluster, image, name)
+
+    monkeypatch.setattr(SimulatedCluster, "create_snapshot", unless_failing)
+    monkeypatch.setattr(instance_snapshots, "_UNHELD_S_MAX", 3600)
+    for name in ("_RETRY_MS", "_RETRY_LATE_MS"):
+        monkeypatch.setattr(reconciler, name, 200)
+    return failing
+
+
+async def problems_of_pool(storage):
+    return (await storage.ask("GET", "pools/fast"))["problems"]
+
+
+async def test_a_revert_shows_the_agents_error_and_goes_on_when_ceph_works_again(failing, storage):
+    await storage.add_pool(hosts=("h1",))
+    web = await storage.create("web", pool="fast")
+    await snapshot(storage, web, "good")
+    storage.write(web, b"bad\n")
+    failing.times = math.inf
+    await storage.ask("POST", "instances/web/revert", {"snapshot": "good"})
+    [problem] = await until(lambda: problems_of_pool(storage))
+    assert problem.endswith("s1: a snapshot could not be taken: Ceph has not answered")
+
+    failing.times = 0
+    await settled(storage, web)
+    assert storage.content(web) == b"boot\nboot\n"
+
+    async def has_no_problem():
+        return not await problems_of_pool(storage)
+
+    await until(has_no_problem)
+
+
+@pytest.mark.long
+async def test_a_snapshot_that_is_retried_after_the_guest_went_on_never_counts(failing, storage, monkeypatch):
+    await storage.add_pool(hosts=("h1",))
+    web = await storage.create("web", pool="fast", volumes=[GIB])
+    monkeypatch.setattr(rules, "_BAD_IMAGE_FACTOR", 3600)
+    failing.times = math.inf
+    await storage.ask("POST", "instances/web/snapshots", {"name": "late"})
+
+    async def is_late():
+        return (await storage.get(web))["reason"] == "snapshot-late"
+
+    await until(is_late)
+    failing.times = 0
+    await has_snapshots(storage, web, "snapshot")
+    assert [one["state"] for one in (await storage.get(web))["snapshots"]] != ["taken"]
+    storage.write(web, b"later\n")
+    await storage.ask("POST", "instances/web/restart", {})  # a newer spec ends the host's pause
+    await settled(storage, web)
+    await storage.do(web, "revert", "running", {"snapshot": "late"})
+    assert b"later" in storage.content(web)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("way_out", ["remove", "cancel", "delete"])
+async def test_a_host_stops_waiting_for_a_snapshot_that_is_no_longer_wanted(failing, storage, way_out):
+    await storage.add_pool(hosts=("h1",))
+    web = await storage.create("web", pool="fast")
+    await snapshot(storage, web, "good")
+    if way_out != "cancel":
+        await storage.do(web, "stop", "stopped")
+    failing.times = math.inf
+    if way_out == "cancel":
+        await storage.ask("POST", "instances/web/revert", {"snapshot": "good"})
+    else:
+        await storage.ask("POST", "instances/web/snapshots", {"name": "never"})
+    await until(lambda: problems_of_pool(storage))
+
+    if way_out == "remove":
+        await storage.ask("DELETE", "instances/web/snapshots/never")
+        await storage.do(web, "start", "running")
+    elif way_out == "cancel":
+        await storage.do(web, "revert/cancel", "running")
+    else:
+        await storage.ask("DELETE", "instances/web")
+        await storage.becomes(web, "deleted")

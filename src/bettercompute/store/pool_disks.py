@@ -96,7 +96,7 @@ async def count_deleted_of_owner(queries: Queries, owner: str) -> tuple[int, int
 
 
 async def list_unconfirmed(queries: Queries, *pools: str, at_most: int) -> list[Disk]:
-    """Return of each pool some disks whose last change no agent has confirmed. Those with a problem are preferred."""
+    """Return of each pool some disks whose last change no agent has completed. Those with a problem are preferred."""
     rows = await queries.fetch("pool_disks.waiting", pools=list(pools), at_most=at_most)
     return await get_many(queries, [row["disk_id"] for row in rows])
 

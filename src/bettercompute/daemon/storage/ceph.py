@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from bettercompute.daemon.handlers import HandlerFailed
-from bettercompute.daemon.storage import answers, capabilities, health
+from bettercompute.daemon.storage import answers, capabilities, health, monitors
 from bettercompute.daemon.storage.cluster import Grant, Image, PoolDescription
 from bettercompute.daemon.storage.programs import CephPrograms, Login, failure
 from bettercompute.protocol import messages, pool_probes
@@ -49,7 +49,7 @@ class CephCluster:
     async def describe(self) -> PoolDescription:
         """Ask the monitors about the pool."""
         reply = await self.programs.call("describe")
-        monitors = [monitor["public_addrs"]["addrvec"] for monitor in reply["mon dump"]["mons"]]
+        address_lists = [monitor["public_addrs"]["addrvec"] for monitor in reply["mon dump"]["mons"]]
         osds = reply["osd dump"]["osds"]
         names = {self.programs.pool, reply["data pool"]}
         pools = {name: _pool_in(reply["osd dump"], name) for name in names}
@@ -63,7 +63,9 @@ class CephCluster:
         oldest_version = min(versions, key=lambda parts: [int(part) for part in parts], default=())
         return PoolDescription(
             # Each monitor's address for the protocol v2, or its first address if it has none.
-            monitors=tuple(max(addresses, key=lambda each: each["type"] == "v2")["addr"] for addresses in monitors),
+            monitors=tuple(
+                max(addresses, key=lambda each: each["type"] == "v2")["addr"] for addresses in address_lists
+            ),
             ceph_version=".".join(oldest_version),
             osds=len(osds),
             used_bytes=usage.get("stored", 0),
@@ -76,7 +78,7 @@ class CephCluster:
         )
 
     async def check(self) -> list[messages.HostCheck]:
-        """Test what a host's key can and cannot do.
+        """Test what a host's key can and cannot do, and whether the agent's configuration names all monitors.
 
         It makes a key for one test image, `own`, and tries that key on `own` and on a second image, `other`.
         The test images have fixed names, so a check removes what a killed check has left.
@@ -102,7 +104,12 @@ class CephCluster:
         finally:
             await self.revoke(user)
         await self._remove({own: (), other: (snapshot_number,)}, sizes_bytes={}, listing_ms=0)
-        return _key_checks(allowed, data_pool=data["pool"])
+        warnings = await monitors.check(
+            await self._ask("mon dump"),
+            mon_host=await self.programs.call("configured_monitors"),
+            config=str(self.programs.settings.config),
+        )
+        return [*warnings, *_key_checks(allowed, data_pool=data["pool"])]
 
     async def read(self, names: Collection[str]) -> dict[str, str]:
         """Return these records by name. A missing one is the empty string."""

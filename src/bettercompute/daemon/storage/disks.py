@@ -54,10 +54,11 @@ async def converge(
     is_deleted_before_creation = wanted.deleted and not record.disk_id and not _live(wanted.holders)
     if record.removed or is_deleted_before_creation:
         return await change.confirm_removed(record, now_ms=now_ms)
-    current_snapshots = []
+    current_snapshots: list[messages.StorageSnapshot] = []
+    snapshot_problem = ""
     if record.image_id:  # first, because a guest may be frozen until the snapshots exist
         image = records.image_of(payload.pool, record)
-        current_snapshots = await snapshots.converge(
+        current_snapshots, snapshot_problem = await snapshots.converge(
             cluster, image, wanted, snapshots_record, now_ms=now_ms, keeps_trash=keeps_trash
         )
     change.check_not_fenced()
@@ -87,7 +88,7 @@ async def converge(
     for holder in _live(result.holders):
         seal_to = pool_keys.parse_recipient(payload.seal_to)
         holder.sealed_key = pool_keys.seal(seal_to, keys[holder.user], user=holder.user)
-    return messages.StorageDiskResult(disk=result)
+    return messages.StorageDiskResult(disk=result, snapshot_problem=snapshot_problem)
 
 
 def to_reported_disk(record: messages.StorageDisk) -> messages.StorageDisk:

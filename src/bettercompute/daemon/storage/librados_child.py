@@ -88,6 +88,9 @@ class _Pool:
     def own_addresses(self) -> str:
         return str(self._cluster.get_addrs())
 
+    def configured_monitors(self) -> str:
+        return str(self._cluster.conf_get("mon_host") or "")
+
     def ask(self, command: dict[str, Any]) -> Any:
         status, output, text = self._cluster.mon_command(json.dumps({**command, "format": "json"}), b"")
         if status:

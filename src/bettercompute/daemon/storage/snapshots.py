@@ -43,8 +43,8 @@ _RECORDED_MAX: Final = 2 * pool_snapshots.PER_DISK_MAX
 
 async def converge(
     cluster: Cluster, image: Image, wanted: messages.StorageDisk, text: str, *, now_ms: int, keeps_trash: bool
-) -> list[messages.StorageSnapshot]:
-    """Return the disk's snapshots after the change. `text` is their record.
+) -> tuple[list[messages.StorageSnapshot], str]:
+    """Return the disk's snapshots after the change, and why work has failed, if it has. `text` is their record.
 
     Work that fails waits for the next command, so that a full pool does not keep a host from getting its key.
     """
@@ -52,6 +52,7 @@ async def converge(
     await change.claim(wanted.snapshots, now_ms=now_ms)
     snapshots = change.record.snapshots
     kept = _retained_reverts(snapshots, now_ms=now_ms) if keeps_trash else set[str]()
+    problem = ""
     try:
         # Take deleted snapshots too: an earlier try may have taken one, and removing it needs its number.
         for snapshot in [snapshot for snapshot in snapshots if not snapshot.number]:
@@ -60,7 +61,9 @@ async def converge(
             await change.remove(snapshot)
     except HandlerFailed as failure:
         log.warning("a disk's snapshots could not be changed yet", image=image.name, why=failure.message)
-    return list(records.parse_disk(change.text).snapshots)  # not `change.record`, which may have unstored changes
+        problem = failure.message
+    stored = records.parse_disk(change.text)  # not `change.record`, which may have unstored changes
+    return list(stored.snapshots), problem
 
 
 def _retained_reverts(snapshots: Iterable[messages.StorageSnapshot], *, now_ms: int) -> set[str]:

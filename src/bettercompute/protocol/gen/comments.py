@@ -1663,6 +1663,7 @@ COMMENTS = {
     'bettercompute.agent.v1.StorageHolder.sealed_key': 'Only in the result of `storage.disk`: the key, as a compact JWE to `seal_to`.',
     'bettercompute.agent.v1.StorageDiskResult': 'Result of `storage.disk`.',
     'bettercompute.agent.v1.StorageDiskResult.disk': 'The record, after the change.',
+    'bettercompute.agent.v1.StorageDiskResult.snapshot_problem': 'Why a snapshot could not be taken or removed. The rest of the command was carried out all the same.',
     'bettercompute.agent.v1.StorageStatusPayload': 'Payload of `storage.status`: describe a pool, and remove the disks that were deleted long enough ago.',
     'bettercompute.agent.v1.StorageStatusPayload.pool': 'Which.',
     'bettercompute.agent.v1.StorageStatusPayload.lists_disks': 'Also list records of disks, in the order of their ids.',

@@ -98,7 +98,12 @@ async def faults(queries: Queries, listed: Sequence[Pool]) -> dict[str, list[Fin
     for host in await pools.hosts(queries):
         if host.problem and host.connected and host.pool in found:
             found[host.pool].append(Finding(host.node_id, "host", "failed", host.problem))
-    return {name: sorted(pool_findings, key=lambda finding: finding.outcome) for name, pool_findings in found.items()}
+    return {name: sorted(pool_findings, key=_urgency) for name, pool_findings in found.items()}
+
+
+def _urgency(finding: Finding) -> tuple[str, bool]:
+    """Sort failures first, and last the warning that has no remedy, because `doctor` shows only the first finding."""
+    return finding.outcome, finding.name == "key-snapshot"
 
 
 async def is_running(queries: Queries, pool: Pool) -> bool:
@@ -106,17 +111,18 @@ async def is_running(queries: Queries, pool: Pool) -> bool:
     return any(not (command.ended or command.is_stranded) for command in await _outcomes_of_last_check(queries, pool))
 
 
-async def is_outdated(queries: Queries, pool: Pool, *, ceph_version: str) -> bool:
-    """Return whether the last check ran against another Ceph release, or its commands have been deleted as too old.
+async def is_outdated(queries: Queries, pool: Pool, *, ceph_version: str, monitors: Sequence[str]) -> bool:
+    """Return whether the last check saw another Ceph release or other monitors, or its commands have been deleted.
 
-    `pool` is the row as it was before the status that reported `ceph_version`.
+    `pool` is the row as it was before the status that reported `ceph_version` and `monitors`.
     """
     if not pool.check_ids:
         return False
     if (last := await commands.get(queries, command_id=pool.check_ids[0])) is None:
         return True
-    # The release has changed, and the check was sent before the last status that still reported the old release.
-    return pool.ceph_version != ceph_version and last.created_at_ms <= (pool.status_at_ms or 0)
+    has_changed = pool.ceph_version != ceph_version or set(pool.monitors) != set(monitors)
+    # The check was sent before the last status that still reported the old state.
+    return has_changed and last.created_at_ms <= (pool.status_at_ms or 0)
 
 
 async def list_host_findings(queries: Queries, pool: Pool, hosts: Sequence[PoolHost]) -> list[Finding]:

@@ -43,7 +43,7 @@ async def reconcile_disk(context: ServiceContext, transaction: Transaction, disk
     * There is no command, or it is stranded: send one, and avoid the agent of the stranded one.
     * The command still runs: wait.
     * It has succeeded: store the agent's record, and send another command if the disk has changed meanwhile.
-    * It has failed: schedule a retry, which a later pass sends.
+    * It has failed, or has left a snapshot untaken: schedule a retry, which a later pass sends.
     """
     unlocked = await pool_disks.get(transaction, disk_id)
     if unlocked is None or not unlocked.is_due:
@@ -60,15 +60,17 @@ async def reconcile_disk(context: ServiceContext, transaction: Transaction, disk
     if not locked or not locked[0].is_due or locked[0].command_id != unlocked.command_id:
         return  # another worker was faster
     [disk] = locked
-    if outcome is not None and outcome.result is not None:
-        is_up_to_date = await _store_record(transaction, disk, outcome.result.disk, agent=outcome.node_id)
-        if is_up_to_date:
+    failure = _failure_in(outcome) if outcome is not None else None
+    if outcome is not None and outcome.ended and disk.sent_serial:  # no earlier pass has handled this outcome
+        is_up_to_date = outcome.result is not None and await _store_record(
+            transaction, disk, outcome.result.disk, agent=outcome.node_id
+        )
+        if failure is not None:
+            await _schedule_retry(transaction, disk, failure)
+        if is_up_to_date or failure is not None:
             return
         [disk] = await pool_disks.get_many(transaction, [disk_id])
-    elif outcome is not None and outcome.ended and disk.sent_serial:  # a failure that no earlier pass has handled
-        await _schedule_retry(transaction, disk, outcome)
-        return
-    failed_agent = outcome.node_id if outcome and not outcome.result else ""
+    failed_agent = failure.node_id if failure is not None else ""
     await _send_disk(context, transaction, disk, avoid=failed_agent)
 
 
@@ -104,7 +106,7 @@ async def reconcile_pool(context: ServiceContext, transaction: Transaction, name
             pools.wake_controller(transaction)
         await pools.set_progress(transaction, name, problem=problem, due_in_ms=due_in_ms)
         if outcome.result is not None and await checks.is_outdated(
-            transaction, unlocked, ceph_version=pool.ceph_version
+            transaction, unlocked, ceph_version=pool.ceph_version, monitors=pool.monitors
         ):
             await checks.begin(context, transaction, name, asked_by=_ASKED_BY)
         return
@@ -198,6 +200,22 @@ async def _find_duplicated_pool(queries: Queries, pool: Pool, *, fsid: str) -> s
     )
 
 
+def _failure_in(
+    outcome: agents.Outcome[messages.StorageDiskResult],
+) -> agents.Outcome[messages.StorageDiskResult] | None:
+    """Return a command's outcome as a failure, or None if the command has done all that a host may be waiting for.
+
+    An agent reports success although it could not take a snapshot, so that hosts still get their keys. Such a snapshot
+    has no `number`. A host that asks for it again repeats its name, which changes nothing, so only a retry helps.
+    """
+    if (result := outcome.result) is None:
+        return outcome
+    if result.disk.deleted or all(snapshot.number or snapshot.deleted for snapshot in result.disk.snapshots):
+        return None
+    why = result.snapshot_problem or "the agent's log says why"  # an older agent does not report it
+    return replace(outcome, reason="ceph-failed", message=f"a snapshot could not be taken: {why}")
+
+
 async def _schedule_retry(
     transaction: Transaction, disk: Disk, failure: agents.Outcome[messages.StorageDiskResult]
 ) -> None:
@@ -213,10 +231,17 @@ async def _schedule_retry(
     pause_ms = _RETRY_MS if failure.reason in _TRANSIENT_REASONS else _RETRY_LATE_MS
     if failure.reason == "removed" and disk.deleted_at_ms:  # a refusal is not signed, so it is not final
         problem, pause_ms = disks.ALREADY_REMOVED_MESSAGE, HOUR_MS
-    if await agents.may_another_agent_succeed(transaction, disk.pool, failure, within_ms=_RETRY_LATE_MS):
+    # A command that has left a snapshot untaken has succeeded, so `agents` does not count it as its agent's failure.
+    # Only the first retry is early, or two such agents would pass the disk back and forth without a pause.
+    lacks_snapshot = failure.result is not None
+    if lacks_snapshot and not disk.problem:
+        pause_ms = _RETRY_MS
+    may_hurry = not (lacks_snapshot and disk.problem)
+    if may_hurry and await agents.may_another_agent_succeed(transaction, disk.pool, failure, within_ms=_RETRY_LATE_MS):
         pause_ms = 0
-        pools.wake_controller(transaction)
     due_in_ms = pause_ms if disk.serial == disk.sent_serial else 0
+    if not due_in_ms:
+        pools.wake_controller(transaction)
     await pool_disks.set_progress(
         transaction, disk.disk_id, command_id=disk.command_id, problem=problem, sent_serial=0, due_in_ms=due_in_ms
     )
@@ -266,10 +291,8 @@ async def _store_record(transaction: Transaction, disk: Disk, record: messages.S
             await pool_disks.set_key(transaction, holder.user, sealed_key=holder.sealed_key)
     if disk.serial != disk.sent_serial:  # the disk has changed since the command was sent
         return False
-    # Only another command makes the agent retry a failed snapshot (one without a `number`), or purge a deleted one
-    # after keeping it for a day.
-    has_unfinished_snapshots = any(snapshot.deleted or not snapshot.number for snapshot in record.snapshots)
-    resend_in_ms = HOUR_MS if has_unfinished_snapshots else None
+    # Only another command makes the agent remove a deleted snapshot that it has kept for a day, or failed to remove.
+    resend_in_ms = HOUR_MS if any(snapshot.deleted for snapshot in record.snapshots) else None
     # An orphan is a disk of an instance without a known host, to which no host has a key.
     if await forgotten.is_orphan(transaction, disk):
         is_converted = await forgotten.convert_orphan_to_volume(transaction, disk, agent=agent)

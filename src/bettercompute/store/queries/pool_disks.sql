@@ -88,10 +88,11 @@ UPDATE pool_disks
 DELETE FROM pool_disks WHERE disk_id = :disk_id;
 
 -- name: pool_disks.waiting
--- other: read for a person; the disks whose last change no agent has signed
+-- other: read for a person; the disks whose last change no agent has signed, or that have a problem
 SELECT d.disk_id FROM unnest(:pools::text[]) AS asked (pool)
  CROSS JOIN LATERAL (
-       SELECT disk_id FROM pool_disks WHERE due_at IS NOT NULL AND pool = asked.pool AND serial <> signed_serial
+       SELECT disk_id FROM pool_disks
+        WHERE due_at IS NOT NULL AND pool = asked.pool AND (serial <> signed_serial OR problem <> '')
         ORDER BY problem = '', due_at LIMIT :at_most) d;
 
 -- name: pool_disks.oldest_deleted

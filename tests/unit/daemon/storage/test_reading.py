@@ -11,7 +11,7 @@ import pytest
 from bettercompute.daemon.handlers import HandlerFailed, ProgramOutcome
 from bettercompute.daemon.instances.storage import ceph
 from bettercompute.daemon.instances.storage.pool_ports import PoolReachability
-from bettercompute.daemon.storage import answers, capabilities, records
+from bettercompute.daemon.storage import answers, capabilities, monitors, records
 from bettercompute.daemon.storage.cluster import CephTimeout, Grant, Image
 from bettercompute.daemon.storage.programs import CephPrograms
 from bettercompute.daemon.storage_settings import StorageSettings
@@ -82,6 +82,23 @@ def test_every_watcher_and_every_key_is_found_with_its_address(seed):
     grant = Grant(user="bc-a", image=image, address=min(addresses))
     assert capabilities.parse_grant(grant.user, capabilities.for_host_key(grant)[-1]) == grant
     assert capabilities.parse_grant(grant.user, capabilities.for_agent_key(image)[-1]) is None
+
+
+@pytest.mark.parametrize(
+    ("mon_host", "missing"),
+    [
+        ("", ""),
+        ("127.0.0.1", "192.0.2.2, 2001:db8::3"),
+        ("localhost:6789; 192.0.2.2:3300 2001:DB8:0::3", ""),
+        ("[v2:127.0.0.1:3300/0,v1:127.0.0.1:6789/0] [v2:[2001:db8::3]:3300/0,v1:[2001:db8::3]:6789/0]", "192.0.2.2"),
+        ("v2:192.0.2.2,[2001:db8::3],192.0.2.99", "127.0.0.1"),
+    ],
+)
+async def test_a_check_names_the_monitors_that_the_configuration_lacks(mon_host, missing):
+    addresses = ("127.0.0.1:3300", "192.0.2.2:3300", "[2001:db8::3]:3300")
+    dump = {"mons": [{"public_addrs": {"addrvec": [{"type": "v2", "addr": one}]}} for one in addresses]}
+    checks = await monitors.check(dump, mon_host=mon_host, config="ceph.conf")
+    assert [one.message.partition(" at ")[2].partition(", so")[0] for one in checks] == ([missing] if missing else [])
 
 
 async def test_a_program_that_crashes_is_run_again_and_then_counts_as_no_answer():

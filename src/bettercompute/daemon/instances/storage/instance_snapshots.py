@@ -152,8 +152,10 @@ class InstanceSnapshots:
         try:
             # Poll in the order in which the agent usually takes the snapshots, so that few polls follow its last one.
             for image in sorted(images, key=lambda image: image.disk_id):
-                while name not in await self._pool_snapshots.listed(image):  # noqa: ASYNC110 - Ceph announces nothing
-                    await asyncio.sleep(_POLL_S)
+                while name not in await self._pool_snapshots.listed(image):
+                    if _is_withdrawn(subject, self._situation):
+                        raise InstanceFailed("interrupted", "the snapshot is no longer wanted")
+                    await asyncio.sleep(_POLL_S)  # Ceph announces nothing
         finally:
             self._situation.wants_snapshot = ""
             self._around.report_soon()
@@ -199,6 +201,17 @@ class InstanceSnapshots:
             if name in names:
                 await self._pool_snapshots.roll_back(image, name)
         await self._pool_snapshots.write_note(images[0], "0")  # no revert is under way
+
+
+def _is_withdrawn(subject: str, situation: Situation) -> bool:
+    """Return whether a newer spec removes the snapshot, cancels the revert or deletes the instance."""
+    spec, record = situation.entry, situation.record
+    if subject.startswith(BACKUP):  # a command asks for it, not a spec
+        return False
+    if record is None or spec.changed_at_ms <= record.entry.changed_at_ms:
+        return False
+    is_deleted = spec.state == messages.INSTANCE_STATE_DELETED
+    return is_deleted or subject not in pool_snapshots.pending_snapshot_subjects(spec)
 
 
 def _images_in(snapshot: messages.InstanceSnapshot, images: Sequence[PoolImage]) -> list[PoolImage]:

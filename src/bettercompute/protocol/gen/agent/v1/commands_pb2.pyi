@@ -2601,6 +2601,9 @@ class StorageDiskResult(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     DISK_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_PROBLEM_FIELD_NUMBER: _builtins.int
+    snapshot_problem: _builtins.str
+    """Why a snapshot could not be taken or removed. The rest of the command was carried out all the same."""
     @_builtins.property
     def disk(self) -> Global___StorageDisk:
         """The record, after the change."""
@@ -2609,10 +2612,11 @@ class StorageDiskResult(_message.Message):
         self,
         *,
         disk: Global___StorageDisk | None = ...,
+        snapshot_problem: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "snapshot_problem", b"snapshot_problem"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
