@@ -255,6 +255,16 @@ async def test_a_snapshot_that_is_retried_after_the_guest_went_on_never_counts(f
     await storage.add_pool(hosts=("h1",))
     web = await storage.create("web", pool="fast", volumes=[GIB])
     monkeypatch.setattr(rules, "_BAD_IMAGE_FACTOR", 3600)
+    ask = instance_snapshots.InstanceSnapshots._ask
+
+    async def give_up_after_failure(*arguments):
+        asking = asyncio.create_task(ask(*arguments))
+        await until(lambda: failing.names)
+        asking.cancel()
+        await asyncio.wait([asking])
+        raise TimeoutError
+
+    monkeypatch.setattr(instance_snapshots.InstanceSnapshots, "_ask", give_up_after_failure)
     failing.times = math.inf
     await storage.ask("POST", "instances/web/snapshots", {"name": "late"})
 
@@ -262,6 +272,7 @@ async def test_a_snapshot_that_is_retried_after_the_guest_went_on_never_counts(f
         return (await storage.get(web))["reason"] == "snapshot-late"
 
     await until(is_late)
+    monkeypatch.setattr(instance_snapshots.InstanceSnapshots, "_ask", ask)
     failing.times = 0
     await has_snapshots(storage, web, "snapshot")
     assert [one["state"] for one in (await storage.get(web))["snapshots"]] != ["taken"]
@@ -274,15 +285,17 @@ async def test_a_snapshot_that_is_retried_after_the_guest_went_on_never_counts(f
 
 @pytest.mark.long
 @pytest.mark.parametrize("way_out", ["remove", "cancel", "delete"])
-async def test_a_host_stops_waiting_for_a_snapshot_that_is_no_longer_wanted(failing, storage, way_out):
+async def test_a_host_stops_waiting_for_a_snapshot_that_is_no_longer_wanted(failing, storage, monkeypatch, way_out):
     await storage.add_pool(hosts=("h1",))
     web = await storage.create("web", pool="fast")
     await snapshot(storage, web, "good")
     if way_out != "cancel":
         await storage.do(web, "stop", "stopped")
     failing.times = math.inf
-    if way_out == "cancel":
-        await storage.ask("POST", "instances/web/revert", {"snapshot": "good"})
+    if way_out == "cancel":  # only a revert that has failed can be cancelled
+        with monkeypatch.context() as patch:
+            patch.setattr(instance_snapshots, "_UNHELD_S_MAX", 0)
+            await storage.do(web, "revert", "failed", {"snapshot": "good"})
     else:
         await storage.ask("POST", "instances/web/snapshots", {"name": "never"})
     await until(lambda: problems_of_pool(storage))
