@@ -21,7 +21,9 @@ def bare_lab(booted):
     """The host as the tests before have left it. No test may make AppArmor deny anything, or meet a bug in bcd."""
     yield booted
     journal = booted.ssh("journalctl --lines 60 --unit bcd --unit 'libvirt*' --output cat", check=False)
-    print(journal)  # noqa: T201 - pytest shows it if the test has failed
+    # Only these logs say why a guest's QEMU has crashed, and they are lost with the host's disk.
+    qemu_logs = booted.ssh(r"grep -v -e '\\$' /var/log/libvirt/qemu/*.log | tail --lines 40", check=False)
+    print(journal, qemu_logs, sep="\n")  # noqa: T201 - pytest shows them if the test has failed
     assert (booted.denials(), booted.unexpected_errors()) == ([], [])
 
 
