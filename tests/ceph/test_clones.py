@@ -5,7 +5,7 @@ import structlog.testing
 
 from bettercompute.daemon.storage import trash
 from tests.ceph.cluster import needs_ceph
-from tests.ceph.test_agent import lab
+from tests.ceph.lab import lab
 from tests.unit.daemon.storage.agents import STATUS, disk
 
 __all__ = ["lab"]
