@@ -100,10 +100,10 @@ test-skipped: $(VENV)/.dev  ## the tests that the last `make test` skipped, once
 test-system: packaged $(VENV)/.terminal build/schemathesis/.installed  ## real processes, kills, the browser, hosts and the linters; SLICE=1/4 runs a quarter
 	$(PACKAGED)/bin/python -m pytest $(BY_FILE) --suite system $(addprefix --slice ,$(SLICE)) $(PYTEST_ARGS)
 
-test-long: packaged $(VENV)/.terminal api-tools build/peers/.installed build/openstack/.collection  ## the slow regression tests; SLICE=1 to 10 runs a tenth of them
+test-long: packaged $(VENV)/.terminal api-tools build/peers/.installed build/openstack/.collection build/patroni/.unpacked  ## the slow regression tests; SLICE=1 to 10 runs a tenth of them
 	$(PACKAGED)/bin/python -m pytest $(BY_TEST) -m long $(PYTEST_ARGS)
 
-test-pages: packaged $(VENV)/.terminal api-tools build/openstack/.collection  ## every test that reads a page of the manual, also the long ones
+test-pages: packaged $(VENV)/.terminal api-tools build/openstack/.collection build/patroni/.unpacked  ## every test that reads a page of the manual, also the long ones
 	files=$$($(BIN)/python -m tests.page_readers); $(PACKAGED)/bin/python -m pytest $(BY_TEST) -m '' $$files $(PYTEST_ARGS)
 
 test-search: packaged  ## look for new faults with fresh seeds; ROUND= repeats a day's seeds; SLICE=1 to 10
@@ -130,6 +130,11 @@ build/openstack/.collection: requirements/openstack-collection.lock build/openst
 	$(BIN)/python -m pip download --quiet --no-deps --require-hashes -r $< --dest $(@D)/bundle
 	$(BIN)/python -c 'import sys, zipfile; z = zipfile.ZipFile(sys.argv[1]); z.extractall("$(@D)", [n for n in z.namelist() if n.startswith("ansible_collections/openstack/cloud/")])' $(@D)/bundle/*.whl
 	rm -r $(@D)/bundle
+	@touch $@
+
+build/patroni/.unpacked: requirements/patroni.lock $(VENV)/.uv
+	rm -rf $(@D)
+	$(UV) pip install --quiet --no-deps --require-hashes -r $< --target $(@D)
 	@touch $@
 
 api-tools: build/schemathesis/.installed build/generator/.installed  ## the programs that test the API against its document
@@ -216,6 +221,7 @@ lock:  ## recompile the hash locks from the ranges in pyproject.toml; UPGRADE=1 
 	$$compile requirements/peers.in -o requirements/peers.lock; \
 	$$compile requirements/openstack.in -o requirements/openstack.lock; \
 	$$compile --no-deps requirements/openstack-collection.in -o requirements/openstack-collection.lock; \
+	$$compile --no-deps requirements/patroni.in -o requirements/patroni.lock; \
 	$$compile requirements/mutation.in --constraint requirements/dev.lock -o requirements/mutation.lock
 
 clean:  ## remove the environment and all caches

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.manual import pages
-from tests.high_availability.machines import Machine
+from tests.high_availability.machines import PATRONI, Machine
 from tests.hosts.namespaces import Namespace
 from tests.polling import poll
 
@@ -169,6 +169,8 @@ def prepared(folder):
     for program in (*PROGRAMS, "curl"):
         if not shutil.which(program):
             pytest.skip(f"{program} is not installed")
+    if not PATRONI.exists():
+        pytest.skip("Patroni is not unpacked: run `make build/patroni/.unpacked`")
     with Namespace() as switch, contextlib.ExitStack() as stack:
         switch.ip("link add switch up type bridge mcast_snooping 0")
         layout = Layout(folder, switch)

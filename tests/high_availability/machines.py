@@ -15,6 +15,8 @@ import pytest
 from tests.hosts.namespaces import Namespace
 
 UNSHARE = ("unshare", "--mount", "--uts", "--ipc", "--pid", "--fork", "--kill-child", "--mount-proc")
+# The manual asks for a newer Patroni than Debian 12's. That package still provides the commands and the libraries.
+PATRONI = Path(__file__).resolve().parents[2] / "build/patroni/patroni"
 BOOT = """
 mount -t overlay overlay -o lowerdir=/etc,upperdir=$PWD/etc,workdir=$PWD/work /etc
 mount --bind lib /var/lib
@@ -22,6 +24,7 @@ mount -t tmpfs -o mode=755 tmpfs /run
 mount -t tmpfs tmpfs /dev/shm
 # Patroni must never arm the watchdog of the host, and the host's log is not ours.
 for device in /dev/watchdog /dev/log; do [ ! -e $device ] || mount --bind /dev/null $device; done
+mount --bind "$1" /usr/lib/python3/dist-packages/patroni
 hostname $0
 install -d -o postgres /run/postgresql /var/lib/postgresql
 install -d -o etcd /var/lib/etcd
@@ -54,7 +57,7 @@ class Machine:
         self.network.ip(f"link set eth0 address {self.hardware_address}", f"address add {self.address}/24 dev eth0")
         first = self._power.enter_context(
             subprocess.Popen(
-                self.network.command(*UNSHARE, "sh", "-ec", BOOT, self.name),
+                self.network.command(*UNSHARE, "sh", "-ec", BOOT, self.name, str(PATRONI)),
                 cwd=self.disk,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
