@@ -541,7 +541,9 @@ def test_a_list_does_not_take_a_new_vm_for_the_one_that_had_its_vmid(old, tmp_pa
     vmid = old.add()
     listed = list_of(tmp_path, vmid)
     old.do(*listed, "--finish", "--owner", "acme")
-    old.add_vm(vmid, old.vm(old.add())["config"])  # Proxmox gives out the lowest free VMID
+    donor = old.add()
+    old.add_vm(vmid, old.vm(donor)["config"])  # Proxmox gives out the lowest free VMID
+    old.add_vm(donor, {})  # or the two would share a disk
     changes = old.changes()
     assert "was another VM" in old.refusal(*listed, "--finish", "--owner", "acme")
     assert (len(list(old.stack.client.pages("/v1/instances"))), old.changes()) == (1, changes)
