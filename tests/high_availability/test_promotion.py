@@ -63,14 +63,14 @@ def test_a_standby_that_has_missed_a_commit_is_not_promoted(layout):
     assert query(standby, "SELECT pg_is_in_recovery()") == "t"
 
 
-@pytest.mark.parametrize("frozen", ["--oldest --full bin/patroni", "--euid postgres"], ids=["patroni", "all"])
-def test_a_primary_that_wakes_from_a_freeze_does_not_undo_the_failover(layout, frozen):
+def test_a_primary_that_wakes_from_a_freeze_does_not_undo_the_failover(layout):
     primary, standby = layout.database_machines()
-    primary.run(f"pkill -STOP {frozen}")
+    # A paused VM receives no packets either, so it wakes with an old view of etcd.
+    primary.run("pkill -STOP --euid postgres,etcd; ip link set eth0 down")
     until(lambda: query(standby, "SELECT pg_is_in_recovery()") == "f", what="the promotion")
     assert query(standby, "CREATE TABLE orders AS SELECT 'paid'") == "SELECT 1"
 
-    primary.run(f"pkill -CONT {frozen}")
+    primary.run("ip link set eth0 up; pkill -CONT --euid postgres,etcd")
 
     until(lambda: "t" in (query(one, "SELECT pg_is_in_recovery()") for one in (primary, standby)), what="a demotion")
     assert query(standby, "SELECT pg_is_in_recovery()") == "f"
