@@ -56,6 +56,8 @@ _After = Annotated[Id | None, Query(description="The previous page's `next`.")]
 
 # The cursor of the first page: it sorts before every address.
 _BEFORE_ALL: Final = IPv4Network("0.0.0.0/32")
+# The cursor of the history's first page: the largest row id.
+_AFTER_ALL_USES: Final = 2**63 - 1
 _FUTURE_TOLERANCE_MS: Final = 60_000
 _BAD_CURSOR: Final = "after: invalid cursor; pass the previous page's `next` unchanged"
 # An instance's `reason` is one of these when its host runs it without one of its floating addresses.
@@ -236,7 +238,7 @@ async def list_address_history(
         addresses.leases_around(address),
         port=port,
         at_ms=None if at is None else max(int(at.timestamp()), 0) * 1000,
-        before=int(after or 2**63 - 1),
+        before=int(after or _AFTER_ALL_USES),
         page_size=limit,
     )
     items = [
@@ -298,7 +300,8 @@ async def _range_shape(queries: Queries, node_id: str) -> PortRangeShape:
     ranges_by_host = await address_uses.port_ranges(queries, [node_id])
     if not ranges_by_host:
         return PortRangeShape(node_id=node_id, address=None, range=None, ports_total=0, ports_used=0)
-    (address, first, last), used = next(iter(ranges_by_host.values()))
+    port_range, used = next(iter(ranges_by_host.values()))
+    address, first, last = port_range
     return PortRangeShape(
         node_id=node_id, address=address, range=f"{first}-{last}", ports_total=last - first + 1, ports_used=used
     )
@@ -316,14 +319,14 @@ async def build_address_shapes(queries: Queries, page: Sequence[Floating], calle
     involved = await _read_involved_instances(queries, page)
     blocked = await address_blocks.get(queries, [address.prefix for address in page])
     shapes = []
-    contested_hosts = {}
+    host_by_contested_prefix = {}
     for address in page:
         of_same_owner = [instance for instance in involved[address.prefix] if instance.entry.owner == address.owner]
         state, instance, message = _status(address, of_same_owner, caller)
-        # An address is contested while another host may still announce it by BGP.
+        # An address is contested while another host may still announce it by BGP. Only the provider gets warnings.
         is_contested = instance is not None and address.prefix in contests.list_contested_addresses(instance.entry)
         if instance is not None and is_contested and caller.owner is None:
-            contested_hosts[address.prefix] = instance.node_id
+            host_by_contested_prefix[address.prefix] = instance.node_id
         nat = _uses_nat(address, instance)
         shapes.append(
             AddressShape(
@@ -349,7 +352,7 @@ async def build_address_shapes(queries: Queries, page: Sequence[Floating], calle
                 labels=dict(address.labels),
             )
         )
-    warnings = await contests.warnings_by_address(queries, contested_hosts)
+    warnings = await contests.warnings_by_address(queries, host_by_contested_prefix)
     for address, shape in zip(page, shapes, strict=True):
         shape.warnings = warnings.get(address.prefix, [])
     return shapes
@@ -390,8 +393,9 @@ def _status(address: Floating, involved: Sequence[Instance], caller: Principal) 
         fix = _forcing_hint(caller) if previous and target and not address.forced else ""
         state = "removing" if address.removing else "waiting"
         return state, target, _release_blocker_message(previous, caller) + fix
-    # `address.problem` is set if the address's last request was given up.
-    if holder is None and previous is not None and not address.problem:
+    was_request_given_up = bool(address.problem)
+    # No spec has the address any more, but the host of `previous` has not confirmed that.
+    if holder is None and previous is not None and not was_request_given_up:
         return "releasing", None, _release_blocker_message(previous, caller)
     if holder is None:
         return "unassigned", None, _unassigned_message(address, caller)
@@ -413,6 +417,7 @@ def _unassigned_message(address: Floating, caller: Principal) -> str:
 
 def _assigned_status(address: Floating, holder: Instance, caller: Principal) -> tuple[str, str]:
     """Return the state and the message of an address that is in an instance's spec."""
+    # The host's message names the address that it withholds, which may be another one of the instance.
     if holder.reason in _WITHHELD_REASONS and str(floating.address_in(address.prefix)) in holder.message:
         return "failed", holder.message if caller.owner is None else "its host withholds it: contact support"
     if holder.state in (State.STARTING, State.STOPPING):

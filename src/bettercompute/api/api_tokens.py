@@ -65,6 +65,7 @@ async def create(
         )
         return _shape(token, caller)
 
+    # This draws the secret and runs `work` with it, once for each idempotency key.
     shape, secret = await create_with_secret(context, once, ApiTokenShape, work, size_bytes=services.SECRET_BYTES)
     return NewApiTokenShape(**dict(shape), token=services.token_text(secret))
 

@@ -150,9 +150,10 @@ async def list_waiting(
     """
     current_set = await stored.current(context.database)
     batches = await stored.waiting_batches(context.database, after=after, page_size=limit or stored.BATCHES_SHOWN_MAX)
+    # A rollout has the id of its batch. The other batches are plain runs.
     found = await rollouts.get(context.database, rollout_ids=[batch.batch_id for batch in batches])
-    by_id = {rollout.rollout_id: rollout for rollout in found}
-    shapes = [_shape(batch, current_set, by_id.get(batch.batch_id)) for batch in batches]
+    rollout_by_id = {rollout.rollout_id: rollout for rollout in found}
+    shapes = [_shape(batch, current_set, rollout_by_id.get(batch.batch_id)) for batch in batches]
     is_paged = bool(after or limit)
     return shapes if is_paged else sorted(shapes, key=lambda shape: shape.expires_at or "")
 

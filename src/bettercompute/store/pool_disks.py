@@ -96,7 +96,7 @@ async def count_deleted_of_owner(queries: Queries, owner: str) -> tuple[int, int
 
 
 async def list_unconfirmed(queries: Queries, *pools: str, at_most: int) -> list[Disk]:
-    """Return of each pool some disks whose last change no agent has completed. Those with a problem are preferred."""
+    """Return up to `at_most` disks per pool whose last change no agent has completed, preferring failed ones."""
     rows = await queries.fetch("pool_disks.waiting", pools=list(pools), at_most=at_most)
     return await get_many(queries, [row["disk_id"] for row in rows])
 
@@ -166,8 +166,9 @@ async def set_snapshot_bytes(transaction: Transaction, disk_id: str, *, instance
 
 async def overwrite_from_agent_record(transaction: Transaction, pool: str, record: messages.StorageDisk) -> None:
     """Overwrite a disk and its attachments with an agent's record. The controller then fetches the keys again."""
-    names = ("disk_id", "size_bytes", "owner", "instance_id", "volume_id", "volume_name", "deleted", "serial")
-    values = {name: getattr(record, name) for name in (*names, "image_id", "deleted_at_ms")}
+    desired = ("disk_id", "size_bytes", "owner", "instance_id", "volume_id", "volume_name", "deleted", "serial")
+    set_by_agent = ("image_id", "deleted_at_ms")
+    values = {name: getattr(record, name) for name in (*desired, *set_by_agent)}
     if await transaction.fetch_one("pool_disks.adopt", pool=pool, **values) is None:
         return  # another pool has a disk with this id
     stored_users = {attachment.ceph_user for attachment in await attachments(transaction, disk_ids=[record.disk_id])}
@@ -239,7 +240,7 @@ async def attachments(
 
 
 async def put_attachment(transaction: Transaction, attachment: Attachment) -> None:
-    """Store an attachment without its key. The caller has changed the disk."""
+    """Store an attachment without its key. This does not make the controller send the disk, as `change` does."""
     names = ("ceph_user", "disk_id", "allocation_id", "node_id", "address", "released")
     await transaction.execute("pool_disks.put_attachment", **{name: getattr(attachment, name) for name in names})
 

@@ -25,7 +25,7 @@ __all__ = ["OfflineNode", "canaries", "has_steady_gateway", "offline", "remember
 
 _RESTARTING_KINDS: Final = [kind.name for kind in KINDS.values() if kind.self_terminating]
 _REBOOTING_KINDS: Final = [name for name in KINDS if may_reboot_node(name)]
-# Each row has a whole status report.
+# Canaries are read in pages, because each row has a whole status report.
 _CANARIES_PAGE_ROWS: Final = 500
 
 
@@ -70,13 +70,13 @@ async def offline(queries: Queries, rollout: StoredRollout) -> list[OfflineNode]
 
 
 async def remember_boots(transaction: Transaction, workflow_ids: Sequence[str]) -> None:
-    """Store the current boot of these workflows' nodes, with which `rebooted` compares."""
+    """Store the current boot id of these workflows' nodes, so that `rebooted` can detect a later reboot."""
     if workflow_ids:
         await transaction.execute("rollout_watch.remember_boots", workflow_ids=list(workflow_ids))
 
 
 async def rebooted(queries: Queries, rollout: StoredRollout) -> list[RebootedNode]:
-    """Return the changed nodes that have left their remembered boot."""
+    """Return the changed nodes that have rebooted since `remember_boots` stored their boot ids."""
     if not rollout.watch_ms:
         return []
     rows = await queries.fetch(
@@ -86,7 +86,10 @@ async def rebooted(queries: Queries, rollout: StoredRollout) -> list[RebootedNod
 
 
 async def mark_after_halt(transaction: Transaction, workflow_ids: Sequence[str]) -> None:
-    """Keep the next resume from forgiving these failures, because the halt did not report them."""
+    """Mark failures that were found after the rollout halted.
+
+    A resume forgives the failures that the halt reported. The operator has not seen these, so they still count.
+    """
     await transaction.execute("rollout_watch.mark_after_halt", workflow_ids=list(workflow_ids))
 
 

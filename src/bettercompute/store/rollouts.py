@@ -28,7 +28,7 @@ INSERT_ROWS = 5_000
 PAGE_NODES: Final = 2_000
 """How many nodes of a rollout one statement reads or ends. Other requests run between two statements."""
 NEWEST: Final = "g"
-"""Sorts after every id, because ids are hexadecimal."""
+"""The cursor of the first page of rollouts. It sorts after every id, because ids are hexadecimal."""
 ONE_AT_A_TIME: Final = "workflows_one_at_a_time"
 """The constraint that lets only one rollout work on a node at a time."""
 INVENTORY_MS: Final = 60_000
@@ -65,7 +65,7 @@ class RolloutTerms:
     not_after_ms: int
     """The rollout waits for disconnected nodes until this time."""
     held: bool = False
-    """All commands were made at the start, because approvers sign them together."""
+    """All commands were created at the start, for approvers to sign together. Each is held until its node's turn."""
     unbatched: bool = False
     """Its commands skip approval. The approvers allow only a limited number of such commands per hour."""
     why: str = ""
@@ -297,7 +297,7 @@ async def open_ids(queries: Queries, *, paused_max_ms: int) -> list[str]:
 
 
 async def lock(transaction: Transaction, *, rollout_id: str) -> StoredRollout | None:
-    """Lock a rollout for a step. None: another worker has it, or it is over."""
+    """Lock a rollout for a step, without waiting. None: another worker has it, or it is over."""
     if await transaction.fetch_one("rollouts.lock", rollout_id=rollout_id) is None:
         return None
     [found] = await get(transaction, rollout_ids=[rollout_id])
@@ -344,7 +344,7 @@ async def counts(queries: Queries, *, rollout_ids: Sequence[str]) -> dict[str, d
 
 
 async def count_away(queries: Queries, *, rollout_id: str) -> int:
-    """Return how many of the nodes that wait have no session."""
+    """Return how many of the waiting nodes are offline."""
     [row] = await queries.fetch("rollouts.count_away", rollout_id=rollout_id)
     return int(row["nodes"])
 
@@ -376,7 +376,7 @@ async def ready(transaction: Transaction, *, rollout_id: str, at_most: int) -> l
 async def running(
     transaction: Transaction, *, rollout_id: str, overdue_after_ms: int, after: str = "", at_most: int | None = None
 ) -> list[RunningNode]:
-    """Return the running nodes that may have a result, or that started `overdue_after_ms` ago, by id."""
+    """Return the running nodes that may have a result or have run for `overdue_after_ms`, in the order of their ids."""
     rows = await transaction.fetch(
         "rollouts.running",
         rollout_id=rollout_id,
@@ -486,10 +486,10 @@ async def end_waiting(
     offline_for_ms: int | None = None,
 ) -> list[str]:
     """Like `end_waiting_page`, for all nodes that wait. Return the commands that were held for them."""
-    page = await end_waiting_page(
+    command_ids = await end_waiting_page(
         transaction, rollout, state=state, reason=reason, message=message, offline_for_ms=offline_for_ms, at_most=None
     )
-    return [command_id for command_id in page if command_id is not None]
+    return [command_id for command_id in command_ids if command_id is not None]
 
 
 async def end_waiting_page(
@@ -575,7 +575,10 @@ async def ignore_ceph(transaction: Transaction, *, rollout_id: str) -> None:
 
 
 async def touch(transaction: Transaction, *, rollout_id: str) -> None:
-    """Raise the rollout's revision and notify its watchers, so that they read it again."""
+    """Raise the rollout's revision and notify its watchers, so that they read it again.
+
+    The functions that change nodes' rows stamp them with `revision + 1`, which this makes the current revision.
+    """
     await transaction.execute("rollouts.touch", rollout_id=rollout_id)
     notify_after_commit(transaction, {channels.ROLLOUTS: [rollout_id]})
 
@@ -663,7 +666,7 @@ async def nodes(
     rows = await queries.fetch(
         "rollouts.nodes", rollout_id=rollout_id, after=after, page_size=page_size, state=state, since=since
     )
-    return [NodeOfRollout(**dict[str, Any](row, progress=json_columns.decode(row["progress"]))) for row in rows]
+    return [_node_of_rollout(row) for row in rows]
 
 
 async def within(queries: Queries, scope: Sequence[Requirement], rollout_ids: Sequence[str]) -> set[str]:
@@ -688,6 +691,11 @@ async def delete_ended(queries: Queries, *, older_than_ms: int, batch_size: int)
     """Delete rollouts that ended long ago. Return their number."""
     rows = await queries.fetch("rollouts.delete_ended", older_than_ms=older_than_ms, batch_size=batch_size)
     return len(rows)
+
+
+def _node_of_rollout(row: Row) -> NodeOfRollout:
+    columns: dict[str, Any] = dict(row, progress=json_columns.decode(row["progress"]))
+    return NodeOfRollout(**columns)
 
 
 def _rollout(row: Row) -> StoredRollout:

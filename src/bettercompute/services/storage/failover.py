@@ -108,7 +108,7 @@ async def restart(context: ServiceContext, transaction: Transaction, *, instance
     # A savepoint, so that a refused restart is undone and releases its locks.
     await capacity.begin_attempt(transaction)
     try:
-        wait = await _restart(context, transaction, instance)
+        wait = await _restart_or_say_why_not(context, transaction, instance)
     except Refused as refused:
         await capacity.end_attempt(transaction, keep=False)
         wait = Wait(RestartBlocker.NO_CAPACITY, refused.message)
@@ -119,8 +119,9 @@ async def restart(context: ServiceContext, transaction: Transaction, *, instance
     if wait:
         updated = replace(data, waiting={**data.waiting, instance_id: wait.message})
         updated = replace(updated, brakes={**data.brakes, instance_id: wait.reason})
-        # With these two brakes, the VM may be running.
-        if wait.reason not in (RestartBlocker.HELD_ELSEWHERE, RestartBlocker.RESTORED):
+        # A restored database may have forgotten that the VM has failed over, or that the fence was lifted.
+        may_be_running = wait.reason in (RestartBlocker.HELD_ELSEWHERE, RestartBlocker.RESTORED)
+        if not may_be_running:
             await _show_as_starting(context, transaction, instance)
     else:
         [moved] = await instances.get_many(transaction, [instance_id])
@@ -147,7 +148,7 @@ async def finish_deletion(context: ServiceContext, transaction: Transaction, *, 
     placeholder = messages.InstanceSpec(allocation_id=context.world.ids.uuid7())
     spec_on_placeholder = handover.housed(locked.entry, like=placeholder)
     await room.adopt(transaction, locked.node_id, spec_on_placeholder)
-    # Move the VM to the placeholder, and report it as deleted there.
+    # Move the VM to the placeholder, and report it as deleted there. A `Learned` is what a host reports about one VM.
     spec = handover.later(locked.entry, now_ms=now_ms, state=messages.INSTANCE_STATE_DELETED)
     spec.allocation_id = placeholder.allocation_id
     made_up_report = Learned(entry=spec, reported=messages.INSTANCE_STATE_DELETED)
@@ -159,7 +160,10 @@ async def finish_deletion(context: ServiceContext, transaction: Transaction, *, 
 
 
 async def reserve_candidate_hosts(transaction: Transaction, *, node_id: str) -> None:
-    """Reserve the hosts that could take a running VM of this fenced host, now or once their capacity is freed."""
+    """Reserve the hosts that could take a running VM of this fenced host, now or once their capacity is freed.
+
+    `exclude_reserved_hosts` then keeps other VMs off them.
+    """
     await capacity.lock(transaction, node_ids=[node_id])
     if (workflow := await fences.find_running_workflow(transaction, node_id)) is None:
         return
@@ -200,7 +204,7 @@ async def attach_again(context: ServiceContext, transaction: Transaction, node_i
                 await restarts.begin(context, transaction, spec.instance_id, source=node_id, now_ms=now_ms)
 
 
-async def _restart(context: ServiceContext, transaction: Transaction, instance: Instance) -> Wait | None:
+async def _restart_or_say_why_not(context: ServiceContext, transaction: Transaction, instance: Instance) -> Wait | None:
     """Restart a VM on another host. Return the reason if it must wait, or None on success."""
     pool, source = await disks.find(transaction, instance.entry.pool.name), instance.node_id
     if not pool.unscanned and await _adopt_forgotten_failover(context, transaction, instance):
@@ -280,14 +284,14 @@ async def _why_guest_may_keep_its_addresses(
 
 async def _why_restart_is_unsafe(transaction: Transaction, locked: Instance, *, source: str, pool: str) -> Wait | None:
     """Return why a locked VM may not restart without the confirmation of its host `source`, or None if it may."""
-    stages = {
+    stage_by_pool = {
         open_fence.pool: open_fence.state for open_fence in await fences.list_unlifted(transaction, node_id=source)
     }
-    holder = await _other_holder(transaction, locked)
+    holder = await _other_host_with_key(transaction, locked)
     is_migrating = await reassignments.find_running_migration(transaction, locked) is not None
-    is_restored = any(other.unscanned for other in await pools.list_all(transaction) if other.name in stages)
+    is_restored = any(other.unscanned for other in await pools.list_all(transaction) if other.name in stage_by_pool)
     if fence.may_restart(
-        stages.get(pool), is_restored=is_restored, is_migrating=is_migrating, is_held_elsewhere=bool(holder)
+        stage_by_pool.get(pool), is_restored=is_restored, is_migrating=is_migrating, is_held_elsewhere=bool(holder)
     ):
         return None
     if is_migrating:
@@ -354,7 +358,7 @@ async def _adopt_forgotten_failover(context: ServiceContext, transaction: Transa
 
     The storage agents' records and the new host must agree that the VM is there.
     """
-    if not (holder := await _other_holder(transaction, instance)):
+    if not (holder := await _other_host_with_key(transaction, instance)):
         return False
     try:
         planned = await repairs.plan(context, transaction, instance, Destination(node_id=holder))
@@ -366,7 +370,7 @@ async def _adopt_forgotten_failover(context: ServiceContext, transaction: Transa
     return planned.keeps_address
 
 
-async def _other_holder(queries: Queries, instance: Instance) -> str:
+async def _other_host_with_key(queries: Queries, instance: Instance) -> str:
     """Return the host on which another allocation has a key to one of the VM's disks, or an empty string."""
     found = await pool_disks.attachments(queries, disk_ids=[disk.disk_id for disk in instance.entry.pool.disks])
     for attachment in disks.unreleased_attachments(found):

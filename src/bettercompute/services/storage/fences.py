@@ -46,10 +46,11 @@ async def begin(context: ServiceContext, transaction: Transaction, *, node_id: s
         for attachment in await pool_disks.attachments(transaction, node_id=node_id)
         if not attachment.released
     ]
-    names = sorted({disk.pool for disk in await pool_disks.get_many(transaction, disk_ids)})
-    if not await create_in_pools(transaction, names, node_id=node_id):
+    pool_names = sorted({disk.pool for disk in await pool_disks.get_many(transaction, disk_ids)})
+    has_created_fences = await create_in_pools(transaction, pool_names, node_id=node_id)
+    if not has_created_fences:
         return None
-    return await _begin(context, transaction, node_id, why=NO_OPEN_DISK_MESSAGE)
+    return await _begin_workflow(context, transaction, node_id, why=NO_OPEN_DISK_MESSAGE)
 
 
 async def create_in_pools(transaction: Transaction, names: Sequence[str], *, node_id: str) -> bool:
@@ -99,7 +100,8 @@ async def exclude_reserved_hosts(queries: Queries, needed: Demand) -> Demand:
     if not reserved or needed.booking_id:  # a booking can use no other host
         return needed
     # Allow a request that names its target and leaves a reserved host: an operator is rearranging those hosts' VMs.
-    if needed.node_id and reserved.intersection(needed.avoid):
+    leaves_reserved_host = not reserved.isdisjoint(needed.avoid)  # a migration avoids the host that it leaves
+    if needed.node_id and leaves_reserved_host:
         return needed
     node_ids, _ = await capacity.node_ids(queries)
     # Each item of `only` is a reason for rejecting hosts, and the hosts that are still allowed.
@@ -118,6 +120,7 @@ async def restore_from_agent_records(
     recorded_by_host = {record.node_id: record for record in recorded}
     node_ids = sorted({*recorded_by_host, *(known_fence.node_id for known_fence in known)})
     await capacity.lock(transaction, node_ids=node_ids)
+    # Lift all of the backup's fences. Those that the agent still has are put back below.
     for old in known:
         await fences.put(transaction, replace(old, state=Stage.LIFTED))
     for node_id in node_ids:
@@ -132,7 +135,9 @@ async def restore_from_agent_records(
                 state=Stage.LOOKING,
             )
             await fences.put(transaction, fence)
-            workflow = workflow or await _begin(context, transaction, node_id, why="the storage agent had recorded it")
+            workflow = workflow or await _begin_workflow(
+                context, transaction, node_id, why="the storage agent had recorded it"
+            )
         if workflow is not None:
             # Discard the backup's requests to the agent, their answers, and any order to force the fence.
             data = replace(FenceData.of(workflow.data), forced_by="", forced_command_id="", withdrawn_pools=())
@@ -145,7 +150,7 @@ async def restore_from_agent_records(
     await room.mark(transaction, node_ids)
 
 
-async def _begin(context: ServiceContext, transaction: Transaction, node_id: str, *, why: str) -> Workflow:
+async def _begin_workflow(context: ServiceContext, transaction: Transaction, node_id: str, *, why: str) -> Workflow:
     workflow = Workflow(
         workflow_id=context.world.ids.uuid7(),
         type=fences.TYPE,

@@ -51,7 +51,7 @@ _KINDS: Final = {
 _REQUEST_NOT_AFTER_MS: Final = 60_000
 # Hosts that went offline further apart than this have not been hit by one failure.
 _SAME_FAILURE_MS: Final = 15 * 60_000
-_MESSAGE_BY_ANSWER: Final = {
+_MESSAGE_BY_LOOK_ANSWER: Final = {
     Answer.WATCHED: "the host is offline but still has disks open, so its VMs run on",
     Answer.WAITING: "the host has no disk open, and is fenced if that is still so after the pool's failover wait",
 }
@@ -127,27 +127,30 @@ class _Fencing:
 
         Two can be pending: a forced fence may wait hours for approvers, so looks continue beside it.
         """
-        data = self.data
-        if data.command_id and not data.answer:
-            answer, _ = await self._read_answer(transaction, data.command_id, data.pool)
+        if self.data.command_id and not self.data.answer:
+            answer, _ = await self._read_answer(transaction, self.data.command_id, self.data.pool)
             self.note(answer=answer or "")
-        if data.forced_command_id and self.data.answer not in (Answer.FENCED, Answer.LIFTED):
-            answer, is_declined = await self._read_answer(transaction, data.forced_command_id, data.forced_pool)
-            if answer is None:
-                if self.workflow.reason in _MESSAGE_BY_ANSWER:
-                    self.show(fence.WAIT_FOR_FORCED_FENCE.reason, fence.WAIT_FOR_FORCED_FENCE.message)
-                return
-            if answer is Answer.UNKNOWN:  # the looks continue, and the host stays declared lost
-                self.note(forced_command_id="", force_failed_at_ms=self.now_ms)
-                # Do not keep asking approvers who have rejected the request.
-                if is_declined:
-                    self._stop_forcing()
-                return
-            # The forced request becomes the last request. Cancel the other one if it is still unanswered.
-            if not self.data.answer:
-                await self._cancel(transaction, data.command_id)
-            self.note(pool=data.forced_pool, request=Request.FORCE.value, command_id=data.forced_command_id)
-            self.note(forced_command_id="", asked_at_ms=self.now_ms, answer=answer.value)
+        if self.data.forced_command_id and self.data.answer not in (Answer.FENCED, Answer.LIFTED):
+            await self._record_forced_answer(transaction)
+
+    async def _record_forced_answer(self, transaction: Transaction) -> None:
+        command_id, pool = self.data.forced_command_id, self.data.forced_pool
+        answer, is_declined = await self._read_answer(transaction, command_id, pool)
+        if answer is None:
+            # The forced fence is still pending, which matters more to an operator than the answer to a look.
+            if self.workflow.reason in _MESSAGE_BY_LOOK_ANSWER:
+                self.show(fence.WAIT_FOR_FORCED_FENCE.reason, fence.WAIT_FOR_FORCED_FENCE.message)
+            return
+        if answer is Answer.UNKNOWN:  # it has failed: the looks continue, and the host stays declared lost
+            self.note(forced_command_id="", force_failed_at_ms=self.now_ms)
+            if is_declined:  # do not keep asking approvers who have rejected the request
+                self._stop_forcing()
+            return
+        # The forced request becomes the last request. Cancel the other one if it is still unanswered.
+        if not self.data.answer:
+            await self._cancel(transaction, self.data.command_id)
+        self.note(pool=pool, request=Request.FORCE.value, command_id=command_id)
+        self.note(forced_command_id="", asked_at_ms=self.now_ms, answer=answer.value)
 
     async def _read_answer(self, transaction: Transaction, command_id: str, pool: str) -> tuple[Answer | None, bool]:
         """Display a command's answer, and return it with whether a person has declined the command.
@@ -164,8 +167,9 @@ class _Fencing:
             is_known_answer = result.outcome in set(Answer) - {Answer.UNKNOWN}
             if is_for_this_fence and is_known_answer:
                 answer = Answer(result.outcome)
-                self.show(answer.value, _MESSAGE_BY_ANSWER.get(answer, ""))
+                self.show(answer.value, _MESSAGE_BY_LOOK_ANSWER.get(answer, ""))
                 return answer, False
+        # There is no usable answer. If the agent is at fault, remember it, so that the next request avoids it.
         await self._cancel(transaction, command_id)
         self.show(outcome.reason or "no-answer", outcome.message or "the storage agent has not answered")
         if not outcome.is_declined and outcome.reason != RestartBlocker.FENCE_LIMIT:
@@ -231,7 +235,7 @@ class _Fencing:
                 pass
         return False
 
-    async def _wait_ms(self, transaction: Transaction) -> int:
+    async def _failover_wait_ms(self, transaction: Transaction) -> int:
         """Return the longest wait among the host's pools, because the first fence cuts it off from all of them."""
         # A host that `isolates` disconnects its guests by itself when it is cut off. Other hosts need a longer wait.
         isolating = {status.name for status in await pool_statuses(transaction, self.node_id) if status.isolates}
@@ -274,7 +278,8 @@ class _Fencing:
                 self._stop_forcing()
             self.show(verdict.reason, verdict.message)
             return
-        wait_ms = await self._wait_ms(transaction) if request is Request.LOOK else 0
+        wait_ms = await self._failover_wait_ms(transaction) if request is Request.LOOK else 0
+        # An agent of 0.4.0 ignores a longer wait, so send no look while it could fence the host too early.
         if not failover_times.may_ask_agent_to_fence(
             wait_ms=wait_ms, offline_ms=self.now_ms - (self.workflow.started_at_ms or 0)
         ):
@@ -381,6 +386,7 @@ class _Fencing:
             await self.context.announce(transaction, telemetry.EVENT_NODE_UNFENCED, payload, node_id=self.node_id)
 
     async def _reopen(self, transaction: Transaction) -> None:
+        """Begin new fences in the pools in which the fence was withdrawn, because the host is offline again."""
         await create_in_pools(transaction, self.data.withdrawn_pools, node_id=self.node_id)
         self.fences = {row.pool: row for row in await fences.list_unlifted(transaction, node_id=self.node_id)}
         self.note(withdrawn_pools=())

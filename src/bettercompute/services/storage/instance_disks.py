@@ -47,23 +47,25 @@ async def apply_spec_changes(
     if is_rebuilt:
         pool_disks.check_may_rebuild(before)
     rows = await _changeable_disks(transaction, entry)
-    listed = pool_disks.current_disks(entry)  # by volume id
-    await _lock_scanned_pool(transaction, entry, rows, listed.values())
+    disk_by_volume_id = pool_disks.current_disks(entry)
+    await _lock_scanned_pool(transaction, entry, rows, disk_by_volume_id.values())
     rebuilt_ids = {pool_disks.ROOT, *(volume.volume_id for volume in entry.volumes if volume.HasField("image"))}
     # A rebuild makes a new root disk, and a new disk for each volume with an image. The old disks stay until it ends,
     # so their sizes are left out here, and the new ones are reserved in full.
-    current_sizes = {
-        key: rows[disk.disk_id].size_bytes for key, disk in listed.items() if not (is_rebuilt and key in rebuilt_ids)
+    kept_sizes = {
+        volume_id: rows[disk.disk_id].size_bytes
+        for volume_id, disk in disk_by_volume_id.items()
+        if not (is_rebuilt and volume_id in rebuilt_ids)
     }
-    more_disk_bytes = sum(max(size - current_sizes.get(key, 0), 0) for key, size in sizes.items())
+    more_disk_bytes = sum(max(size - kept_sizes.get(volume_id, 0), 0) for volume_id, size in sizes.items())
     if more_bytes := more_snapshot_bytes + more_disk_bytes:
         await disks.reserve(transaction, entry.pool.name, more_bytes)
 
     await _remove_unwanted(transaction, entry, rows, wanted=sizes.keys())
     added = []
     for volume_id, size_bytes in sizes.items():
-        old = listed.get(volume_id)
-        if old is None or volume_id not in current_sizes:  # the volume is new, or a rebuild replaces its disk
+        old = disk_by_volume_id.get(volume_id)
+        if old is None or volume_id not in kept_sizes:  # the volume is new, or a rebuild replaces its disk
             is_standalone = old is not None and bool(rows[old.disk_id].volume_name)
             disk_id = await disks.add(
                 context,
@@ -84,7 +86,7 @@ async def apply_spec_changes(
                 delete_with_instance=old is not None and old.delete_with_instance,
             )
             added.append(disk_id)
-        elif size_bytes > current_sizes[volume_id]:
+        elif size_bytes > kept_sizes[volume_id]:
             await stored.change(transaction, [old.disk_id], size_bytes=size_bytes)
     if added:
         await disks.attach(context, transaction, entry, node_id=node_id, disk_ids=added)
@@ -180,9 +182,9 @@ async def sync_after_instance_write(
     await _record_boot_image(transaction, spec)
     if spec.state == item.reported == messages.INSTANCE_STATE_DELETED:
         await _end_instance(transaction, spec)
-        # A `reason` means that the host did not report the deletion itself, but was declared lost. It has confirmed
-        # nothing, and its guest may be writing.
-        if not item.reason:
+        # The deletion has a `reason` if the host was declared lost. It has confirmed nothing, and the guest may write.
+        is_confirmed_by_host = not item.reason
+        if is_confirmed_by_host:
             await disks.release_attachments(transaction, spec.allocation_id)
         return
     # None: the host has not reported its open disks for this version of the spec.
@@ -207,10 +209,12 @@ async def sync_after_instance_write(
 async def _release_unlisted(
     transaction: Transaction, spec: messages.InstanceSpec, *, still_open: frozenset[str]
 ) -> None:
+    """Release the keys to the disks that have left the spec and that the host has closed."""
     rows = await _attached_disks(transaction, spec)
     if closed := rows.keys() - {disk.disk_id for disk in spec.pool.disks} - still_open:
         await disks.release_attachments(transaction, spec.allocation_id, disk_ids=closed)
-        await _detach_volumes(transaction, [rows[key] for key in closed if rows[key].instance_id == spec.instance_id])
+        own = [rows[disk_id] for disk_id in closed if rows[disk_id].instance_id == spec.instance_id]
+        await _detach_volumes(transaction, own)
 
 
 async def _record_boot_image(transaction: Transaction, spec: messages.InstanceSpec) -> None:
@@ -230,9 +234,9 @@ async def _record_boot_image(transaction: Transaction, spec: messages.InstanceSp
 
 async def _record_plugged_sizes(transaction: Transaction, spec: messages.InstanceSpec) -> None:
     """Record the size at which the host has attached each volume, so that later changes do not show `attaching`."""
-    if size_by_user := {disk.user: disk.size_bytes for disk in spec.pool.disks if disk.standalone}:
+    if size_by_ceph_user := {disk.user: disk.size_bytes for disk in spec.pool.disks if disk.standalone}:
         for attachment in await stored.attachments(transaction, allocation_ids=[spec.allocation_id]):
-            if attachment.plugged_bytes < (size_bytes := size_by_user.get(attachment.ceph_user, 0)):
+            if attachment.plugged_bytes < (size_bytes := size_by_ceph_user.get(attachment.ceph_user, 0)):
                 await stored.lock(transaction, [attachment.disk_id])
                 await stored.set_plugged(transaction, attachment.ceph_user, plugged_bytes=size_bytes)
 

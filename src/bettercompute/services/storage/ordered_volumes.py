@@ -43,13 +43,14 @@ async def check(asker: Asker, queries: Queries, order: Order, *, owner: str, poo
         raise refuse(Reason.BAD_REQUEST, "an instance has one root disk", fix="give one boot volume, or its size")
     [boot] = boot_volumes
     existing = await volumes.find(queries, boot.volume, owner=owner) if boot.volume else None
-    return replace(order, boot_disk_bytes=(existing or boot).size_bytes), existing
+    return replace(order, boot_disk_bytes=existing.size_bytes if existing else boot.size_bytes), existing
 
 
 async def image_for(queries: Queries, volume: Volume, *, named: str) -> str:
     """Return the image that says which firmware and devices a boot volume's system needs: its own, or `named`."""
     image = await images.get(queries, volume.system_image)
-    if image is not None and image.owner in ("", volume.owner):  # a transferred volume may name another's image
+    # A public image has no owner. A volume that was transferred may name a private image of its former owner.
+    if image is not None and image.owner in ("", volume.owner):
         return volume.system_image
     if not named:
         problem = f"volume {volume.name} was made from no image that exists"
@@ -78,7 +79,7 @@ async def add_disks_to_spec(
     root.delete_with_instance = boot.delete_with_instance
     await disks.add_empty_disks_to_spec(asker.context, transaction, entry, pool=pool, node_id=node_id, root=root)
     entry.pool.boot_volume_id = volume.volume_id
-    entry.disk_beyond_plan_bytes = 0  # that would be billed as a volume, but this root disk is a volume already
+    entry.disk_beyond_plan_bytes = 0  # the boot volume is billed in full as a volume, so do not bill part of it twice
     entry.licences[:] = licences.merged(entry.licences, volume.licences)
 
 

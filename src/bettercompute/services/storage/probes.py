@@ -70,15 +70,15 @@ async def record_results(
         if host.fence:  # the agent deletes its key
             await pool_probes.delete(transaction, host)
             continue
-        # The probed serial, and the problem that the probe has found.
-        outcome: tuple[int | None, str] = (None, "")
-        if status is not None and status.probed_serial == host.probe_serial:
-            outcome = (host.probe_serial, printable(status.problem[:MAX_SENTENCE_CHARS]))
-        elif status is not None and status.HasField("probed_serial"):
-            # The host runs probes, but has not run the current one yet.
-            outcome = (host.probed_serial or 0, host.problem)
-        if outcome != (host.probed_serial, host.problem):
-            await pool_probes.set_outcome(transaction, host, *outcome)
+        probed_serial: int | None
+        if status is not None and status.probed_serial == host.probe_serial:  # it has run the current probe
+            probed_serial, problem = host.probe_serial, printable(status.problem[:MAX_SENTENCE_CHARS])
+        elif status is not None and status.HasField("probed_serial"):  # it has yet to run the current probe
+            probed_serial, problem = host.probed_serial or 0, host.problem
+        else:  # it runs no probes
+            probed_serial, problem = None, ""
+        if (probed_serial, problem) != (host.probed_serial, host.problem):
+            await pool_probes.set_outcome(transaction, host, probed_serial, problem)
 
 
 def is_result_pending(host: PoolHost) -> bool:

@@ -61,7 +61,8 @@ async def reconcile_disk(context: ServiceContext, transaction: Transaction, disk
         return  # another worker was faster
     [disk] = locked
     failure = _failure_in(outcome) if outcome is not None else None
-    if outcome is not None and outcome.ended and disk.sent_serial:  # no earlier pass has handled this outcome
+    is_outcome_new = bool(disk.sent_serial)  # `_schedule_retry` resets it once a pass has handled a failure
+    if outcome is not None and outcome.ended and is_outcome_new:
         is_up_to_date = outcome.result is not None and await _store_record(
             transaction, disk, outcome.result.disk, agent=outcome.node_id
         )
@@ -96,6 +97,7 @@ async def reconcile_pool(context: ServiceContext, transaction: Transaction, name
     if pool is None or not pool.is_due or pool.command_id != unlocked.command_id:
         return  # another worker was faster
     if outcome is not None and outcome.ended:
+        # Schedule the next status. `unlocked` is the pool as it was before this status, and `pool` as it is now.
         await _record_health(transaction, pool, outcome)
         problem, due_in_ms = ("", STATUS_EVERY_MS) if outcome.result else (outcome.problem, _STATUS_RETRY_MS)
         if outcome.result is not None and (
@@ -144,7 +146,8 @@ async def record_pool_status(transaction: Transaction, name: str, status: messag
     for probe in status.probes:
         await pool_probes.put(transaction, name, probe)
     await pools.set_status(transaction, name, status)
-    # Send each removed disk to the agent again. Its row is deleted, and its space freed, when the agent answers.
+    # A change without fields raises the serial, so each removed disk is sent to the agent again. Its row is deleted,
+    # and its space freed, when the agent answers.
     await pool_disks.change(transaction, status.removed_disk_ids)
 
 
@@ -234,9 +237,10 @@ async def _schedule_retry(
     # A command that has left a snapshot untaken has succeeded, so `agents` does not count it as its agent's failure.
     # Only the first retry is early, or two such agents would pass the disk back and forth without a pause.
     lacks_snapshot = failure.result is not None
-    if lacks_snapshot and not disk.problem:
+    is_first_failure = not disk.problem
+    if lacks_snapshot and is_first_failure:
         pause_ms = _RETRY_MS
-    may_hurry = not (lacks_snapshot and disk.problem)
+    may_hurry = is_first_failure or not lacks_snapshot
     if may_hurry and await agents.may_another_agent_succeed(transaction, disk.pool, failure, within_ms=_RETRY_LATE_MS):
         pause_ms = 0
     due_in_ms = pause_ms if disk.serial == disk.sent_serial else 0
@@ -284,8 +288,8 @@ async def _store_record(transaction: Transaction, disk: Disk, record: messages.S
         for attachment in await pool_disks.attachments(transaction, disk_ids=[disk.disk_id])
     }
     holders = [holder for holder in record.holders if holder.user in attachment_by_user]
-    gone = [holder.user for holder in holders if holder.released and attachment_by_user[holder.user].released]
-    await pool_disks.delete_attachments(transaction, gone)
+    released_users = [holder.user for holder in holders if holder.released and attachment_by_user[holder.user].released]
+    await pool_disks.delete_attachments(transaction, released_users)
     for holder in holders:
         if holder.sealed_key:
             await pool_disks.set_key(transaction, holder.user, sealed_key=holder.sealed_key)

@@ -89,10 +89,10 @@ async def _advance(context: ServiceContext, transaction: Transaction, workflow: 
     # During a migration, the VM is stopped only because of that migration.
     if await reassignments.find_running_migration(transaction, vm):
         return workflow
-    # A migration may have ended since the first read.
+    # If a migration has ended since `vm` was read, `vm` is stale. Leave the decision to the next step.
     if vm != await instances.get(transaction, vm.instance_id):
         return workflow
-    # Unlike `state`, `steady_state` does not count a change that needs no restart as starting.
+    # `state` is also `STARTING` while a running guest takes a change that needs no restart. `steady_state` is not.
     is_down = vm.steady_state in (State.STARTING, State.FAILED) and not is_paused(vm.state, reason=vm.reason)
     should_run = vm.entry.state == messages.INSTANCE_STATE_RUNNING
     if not is_down or not should_run:

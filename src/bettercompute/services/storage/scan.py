@@ -37,7 +37,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, name: str
     command_id, after_disk_id = progress
     # `page` stays None at the first step, and if the agent has failed or is offline or overdue.
     page = None
-    problem = agent = ""
+    problem = agent = ""  # `agent` is the one that was asked for the page
     if command_id:
         outcome = await agents.outcome(transaction, command_id, messages.StorageStatusResult)
         if not outcome.ended and not outcome.is_stranded:
@@ -58,6 +58,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, name: str
         if not page.has_more:
             await context.record(transaction, actor=asked_by, action="pool.scan", target=f"pool/{name}")
             return None
+    failed_agent = agent if page is None else ""
     payload = messages.StorageStatusPayload(pool=pool.message, lists_disks=True, after_disk_id=after_disk_id)
     next_command_id = await agents.send(
         context,
@@ -67,7 +68,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, name: str
         payload,
         asked_by=asked_by,
         purpose=f"scan of pool {name}",
-        avoid="" if page else agent,
+        avoid=failed_agent,
     )
     await stored.set_scan_progress(transaction, name, command_id=next_command_id or "", after=after_disk_id)
     return problem if next_command_id else agents.describe_no_agent_connected(pool)
@@ -112,19 +113,19 @@ async def _is_listed_as_volume(queries: Queries, disk: Disk) -> bool:
 async def _adopt(transaction: Transaction, pool: str, record: messages.StorageDisk, *, agent: str) -> None:
     """Overwrite a disk's row with its record if the record has changed, and correct the bills of its volume."""
     known = await pool_disks.get(transaction, record.disk_id)
-    if known is not None and known.volume_name and (known.instance_id or known.signed_serial != record.serial):
+    is_record_unchanged = known is not None and known.signed_serial == record.serial
+    if known is not None and known.volume_name and (known.instance_id or not is_record_unchanged):
         # The restored row may say that the volume still awaits its image, although a guest has written to it since the
         # database's backup. The next instance would then copy the image over that data.
         await stored.prevent_image_copy(transaction, known.disk_id)
-    if known is not None and known.signed_serial == record.serial:
-        # The agents' record has not changed since the backup, so a pending change in the row is still valid.
+    if is_record_unchanged:  # since the backup, so a pending change in the row is still valid
         return
     if known is None and record.removed:
         return
     await pool_disks.overwrite_from_agent_record(transaction, pool, record)
     if known is not None and known.volume_name and known.owner != record.owner:  # it was transferred
         await stored.delete_labels(transaction, known.volume_id)
-    at_ms = record.deleted_at_ms or record.serial
+    at_ms = record.deleted_at_ms or record.serial  # the serial is the time of the last change
     # The row and the record may name different volumes, and the bills of both must follow.
     volume_ids = {source.volume_id for source in (known, record) if source is not None and source.volume_name}
     for volume_id in sorted(volume_ids):

@@ -73,7 +73,8 @@ async def add(
     # A pool has an `fsid`, its Ceph cluster's id, once an agent has reached it.
     if (old := await pools.lock(transaction, name)) is not None and old.fsid:
         # Repeating the request with the same settings changes nothing.
-        if replace(old, agents=list(old.agents)) == replace(old, **settings):
+        current, requested = replace(old, agents=list(old.agents)), replace(old, **settings)
+        if current == requested:
             return
         fix = f"choose another name, or run `better-compute pools set {name}`"
         raise conflict(Code.NAME_TAKEN, f"a different pool is already named {name}", fix)
@@ -121,7 +122,7 @@ async def change(
     if enables_failover:
         await _check_none_offline(transaction, name)
     await pools.configure(transaction, name, **settings)
-    removes_agent = not set(pool.agents) <= set(agents or pool.agents)
+    removes_agent = any(agent not in agents for agent in pool.agents) if agents else False
     if enables_failover or removes_agent:
         await _check_failover(transaction, name)
     details = {key: value for key, value in settings.items() if value is not None}
@@ -206,6 +207,7 @@ async def _check_fences(queries: Queries, node_id: str, name: str, address: str 
         raise conflict(Code.WRONG_STATE, problem, fix)
     if own and inherited is None:
         raise conflict(Code.WRONG_STATE, f"{node_id} is fenced, or about to be", "wait until that fence is lifted")
+    # Another host that is fenced at this address. It has been forgotten if it belongs to no pool any more.
     other = next((fence.node_id for fence in open_fences if fence.address == address and fence.node_id != node_id), "")
     if other and not await pools.hosts(queries, node_id=other):
         problem = f"Ceph refuses {address}, because the forgotten host {other} is fenced and may still have disks open"
@@ -262,7 +264,7 @@ def _checked_address(text: str) -> str:
 
 async def _checked_agents(queries: Queries, node_ids: Sequence[str], *, name: str, ceph_pool: str) -> list[str]:
     """Return a pool's agents without duplicates. Refuse other nodes, and a second pool on the same Ceph pool."""
-    storage_agents = await pools.get_connected_by_agent(queries, others=node_ids)  # also lists the offline ones
+    storage_agents = set(await pools.get_connected_by_agent(queries, others=node_ids))  # connected or not
     if unknown := [node_id for node_id in node_ids if node_id not in storage_agents]:
         fix = "join a node with a token from `better-compute join-tokens create --role storage`"
         raise refuse(Reason.BAD_REQUEST, f"{shown(unknown[0])} is not a storage agent", fix=fix)

@@ -65,17 +65,19 @@ async def sync_from_host_report(
     requested_names = {status.allocation_id: status.pool.wants_snapshot for status in statuses}
     for spec in (item.entry for item in learned if pool_disks.is_pooled(item.entry)):
         old = before.get(spec.instance_id)
-        # Only a spec that requests, or has just requested, a snapshot, a removal or a revert can make rows obsolete.
+        # A spec is settled if it requests no snapshot, removal or revert. No row becomes obsolete while it stays so.
         if old is not None and not (snapshots.is_settled(old.entry) and snapshots.is_settled(spec)):
-            rows = await _of_instance(transaction, spec.instance_id)
-            await _delete(transaction, [row for row in rows if pool_snapshots.is_no_longer_needed(row.name, spec)])
+            rows = await _list_undeleted(transaction, spec.instance_id)
+            await _mark_deleted(
+                transaction, [row for row in rows if pool_snapshots.is_no_longer_needed(row.name, spec)]
+            )
         if name := requested_names.get(spec.allocation_id):
             await _add(transaction, spec, name)
 
 
 async def list_backup_snapshots(queries: Queries, instance_id: str) -> list[Snapshot]:
     """Return the snapshots that were taken for an instance's backups and migrations."""
-    return [row for row in await _of_instance(queries, instance_id) if row.name.startswith(BACKUP)]
+    return [row for row in await _list_undeleted(queries, instance_id) if row.name.startswith(BACKUP)]
 
 
 async def delete_unless_used_by_backups(
@@ -83,7 +85,7 @@ async def delete_unless_used_by_backups(
 ) -> None:
     """Delete the snapshots in `rows`, except those from which one of these backups was made."""
     subjects = {BACKUP + backup_id for backup_id in backup_ids}
-    await _delete(transaction, [row for row in rows if subject_of(row.name) not in subjects])
+    await _mark_deleted(transaction, [row for row in rows if subject_of(row.name) not in subjects])
 
 
 async def list_desired_snapshots(queries: Queries, disk: Disk) -> list[messages.StorageSnapshot]:
@@ -99,7 +101,7 @@ async def sync_from_agent_record(transaction: Transaction, disk: Disk, record: m
     live = {snapshot.name: snapshot.serial for snapshot in record.snapshots if not snapshot.deleted}
     rows = await stored.of_disks(transaction, [disk.disk_id])
     for row in rows:
-        is_unwanted = row.deleted or not disk.instance_id
+        is_unwanted = row.deleted or not disk.instance_id  # a detached volume keeps no snapshots
         if is_unwanted and row.name not in live:
             await stored.delete(transaction, row)
     known_names = {row.name for row in rows}
@@ -114,7 +116,7 @@ async def _add(transaction: Transaction, spec: messages.InstanceSpec, name: str)
     disk_by_volume = pool_disks.current_disks(spec)
     is_backup = bool(subject) and subject == await _subject_of_running_backup(transaction, spec.instance_id)
     # A backup covers every disk. Any other snapshot covers the volumes for which the spec still awaits it.
-    volume_ids = disk_by_volume if is_backup else pool_snapshots.pending_snapshot_subjects(spec).get(subject, ())
+    volume_ids = list(disk_by_volume) if is_backup else pool_snapshots.pending_snapshot_subjects(spec).get(subject, ())
     attachments = disks.unreleased_attachments(
         await stored_disks.attachments(transaction, allocation_ids=[spec.allocation_id])
     )
@@ -130,7 +132,7 @@ async def _add(transaction: Transaction, spec: messages.InstanceSpec, name: str)
         is_repeated = any(attempt_of(row.name) >= attempt_of(name) for row in earlier)
         if is_repeated:
             continue
-        await _delete(transaction, [row for row in earlier if not row.deleted])
+        await _mark_deleted(transaction, [row for row in earlier if not row.deleted])
         # This raises the disk's serial, and makes the controller send the disk to an agent.
         await stored_disks.change(transaction, [disk_id])
         [disk] = await stored_disks.get_many(transaction, [disk_id])
@@ -146,12 +148,13 @@ async def _subject_of_running_backup(queries: Queries, instance_id: str) -> str:
     return BACKUP + backup_chains.id_in(copies[0].url)
 
 
-async def _of_instance(queries: Queries, instance_id: str) -> list[Snapshot]:
+async def _list_undeleted(queries: Queries, instance_id: str) -> list[Snapshot]:
     own = await stored_disks.of_instance(queries, instance_id)
     return [row for row in await stored.of_disks(queries, [disk.disk_id for disk in own]) if not row.deleted]
 
 
-async def _delete(transaction: Transaction, rows: Sequence[Snapshot]) -> None:
+async def _mark_deleted(transaction: Transaction, rows: Sequence[Snapshot]) -> None:
+    """Mark snapshots as deleted, and have their disks sent to an agent, which removes them in Ceph."""
     if rows:
         await stored_disks.change(transaction, {row.disk_id for row in rows})
     for row in rows:

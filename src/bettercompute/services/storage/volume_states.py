@@ -57,7 +57,7 @@ def _status_of(
     volume: Volume, instance: Instance | None, *, plugged_bytes: int | None, for_customer: bool
 ) -> VolumeStatus:
     """Return one volume's state. `plugged_bytes` is None if the volume is attached to no host."""
-    if volume.problem == disks.ALREADY_REMOVED_MESSAGE:
+    if volume.problem == disks.ALREADY_REMOVED_MESSAGE:  # it was undeleted too late, and its data is gone
         return VolumeStatus(VolumeState.FAILED, message=volume.problem)
     problem = "its storage does not answer" if volume.problem and for_customer else volume.problem
     offline_message = ""
@@ -73,7 +73,8 @@ def _status_of(
         if host_has_key and waits_for_agent:
             return VolumeStatus(VolumeState.GROWING, instance, problem)
         if waits_for_host or not host_has_key:
-            state = VolumeState.GROWING if plugged_bytes else VolumeState.ATTACHING
+            is_attached_already = bool(plugged_bytes)
+            state = VolumeState.GROWING if is_attached_already else VolumeState.ATTACHING
             return VolumeStatus(state, instance, problem or offline_message)
         failure = f"{instance.entry.name} is {instance.state}" if instance.state in {State.FAILED, State.LOST} else ""
         return VolumeStatus(VolumeState.ATTACHED, instance, failure)

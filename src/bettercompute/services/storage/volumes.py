@@ -102,7 +102,7 @@ async def find(queries: Queries, text: str, *, owner: str | None) -> Volume:
     if not found:
         whose = f"{shown(owner)} has" if owner else "there is"
         raise refuse(Reason.NOT_FOUND, f"{whose} no volume {shown(text)}: `better-compute volumes list` shows them")
-    if len(found) > 1 and found[0].volume_id != text:
+    if len(found) > 1 and found[0].volume_id != text:  # a match by id comes first, and wins
         raise conflict(Code.NAME_AMBIGUOUS, f"there are several volumes {text}", "add --owner, or give its id")
     return found[0]
 
@@ -125,7 +125,7 @@ async def attach(
 
     async def edit(transaction: Transaction, spec: messages.InstanceSpec, current: Instance) -> None:
         changes.check_usable(spec, current.state)
-        changes.rewire(spec, current.state)  # or else the new spec would start a guest that has shut itself down
+        _prepare_for_volume_change(spec, current.state)
         rules.attach(
             spec, current.state, volume_id=volume.volume_id, disk_id=volume.disk_id, size_bytes=volume.size_bytes
         )
@@ -177,7 +177,7 @@ async def grow(asker: Asker, transaction: Transaction, volume: Volume, *, size_b
     """Give a volume a larger size, which is billed from now on."""
     volume, instance = await _lock_with_instance(asker, transaction, volume)
     _check_data_available(volume)
-    size_bytes = changes.grown(volume.size_bytes, size_bytes, option=f"volume {volume.name}")
+    size_bytes = changes.grown(volume.size_bytes, size_bytes, option=f"volume {volume.name}")  # refuses to shrink
     if not (more_bytes := size_bytes - volume.size_bytes):
         return volume
     customer = await owners.hold(transaction, volume.owner)
@@ -218,7 +218,7 @@ async def transfer(asker: Asker, transaction: Transaction, volume: Volume, *, ow
     if volume.owner == owner:
         return volume
     _check_data_available(volume)
-    await _check_released(transaction, volume)
+    await _check_detached(transaction, volume)
     _check_has_content(volume)
     if await stored.named(transaction, volume.name, owner=owner):
         raise conflict(Code.NAME_TAKEN, f"the new owner has a volume {volume.name} already", "delete that one first")
@@ -231,7 +231,7 @@ async def transfer(asker: Asker, transaction: Transaction, volume: Volume, *, ow
 async def delete(asker: Asker, transaction: Transaction, volume: Volume) -> None:
     """Delete a detached volume. Its quota and its bill end now."""
     volume, _ = await _lock_volume(asker, transaction, volume, None)
-    await _check_released(transaction, volume)
+    await _check_detached(transaction, volume)
     await disks.mark_deleted(transaction, [volume.disk_id])
     await stored.delete_labels(transaction, volume.volume_id)
     await volume_bills.sync_ledger(transaction, volume.volume_id)
@@ -322,11 +322,18 @@ async def _edit_instance_spec(
     verb: str,
     apply: Callable[[messages.InstanceSpec, State], None],
 ) -> None:
+    """Store the instance's spec as `apply` changes it. `verb` names the change in the audit log."""
+
     async def edit(_: Transaction, spec: messages.InstanceSpec, current: Instance) -> None:
-        changes.rewire(spec, current.state)  # or else the new spec would start a guest that has shut itself down
+        _prepare_for_volume_change(spec, current.state)
         apply(spec, current.state)
 
     await editing.change(caller, transaction, instance, edit, verb=f"{verb}-volume", details={"volume": volume.name})
+
+
+def _prepare_for_volume_change(spec: messages.InstanceSpec, state: State) -> None:
+    """Refuse an unusable instance, but not a lost one. Keep the new spec from starting a guest that has shut down."""
+    changes.rewire(spec, state)
 
 
 def _check_accepts_volumes(instance: Instance) -> None:
@@ -348,16 +355,17 @@ async def _check_attachable(queries: Queries, volume: Volume, *, name: str, pool
             "choose an instance of its pool",
             for_customer=f"{name} cannot reach volume {volume.name}: choose another instance",
         )
-    await _check_released(queries, volume)
+    await _check_detached(queries, volume)
 
 
 def _check_has_content(volume: Volume) -> None:
+    """Refuse a volume that was created from an image, but into which no host has copied that image yet."""
     if volume.awaits_image:
         problem = f"volume {volume.name} gets its image only at its first boot"
         raise conflict(Code.WRONG_STATE, problem, "first create an instance that boots from it")
 
 
-async def _check_released(queries: Queries, volume: Volume) -> None:
+async def _check_detached(queries: Queries, volume: Volume) -> None:
     last_instance = await instances.get(queries, volume.instance_id) if volume.instance_id else None
     if last_instance is not None and is_in_instance_spec(volume, last_instance):
         fix = f"first run `better-compute volumes detach {volume.name} --wait 1m`"

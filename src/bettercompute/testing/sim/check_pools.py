@@ -57,17 +57,16 @@ class PoolRules:
         """The instances that the operator has asked to delete or rebuild."""
         self.met = Counter[str]()
         self._violations = violations
-        self._numbers = itertools.count()
-        self._written: dict[str, tuple[str, bytes]] = {}
+        self._line_numbers = itertools.count()
+        self._root_image_by_instance: dict[str, tuple[str, bytes]] = {}
         """By instance id: the name of its root image, and the content that Ceph has acknowledged so far."""
         self._guests: dict[tuple[str, str], MemoryGuest] = {}
         """The guests that ran at the last check, by node and allocation."""
         self._allocations: dict[str, set[str]] = {}
         """The allocations in which each instance has run."""
         self._fenced: set[str] = set()
-        # When each host last had a watcher.
-        self._watched_ms: dict[str, int] = {}
-        self._fenceable_ms: dict[str, int] = {}
+        self._last_watched_at_ms: dict[str, int] = {}
+        self._last_fenceable_at_ms: dict[str, int] = {}
         """When each host was last without a watcher for its whole failover wait."""
 
     def address_of(self, node_id: str) -> str:
@@ -84,7 +83,7 @@ class PoolRules:
                 continue
             for allocation_id in sorted(host.running()):
                 if not host.pools.has_pending_write(allocation_id):
-                    outcome = host.pools.write(allocation_id, b"%d;" % next(self._numbers))
+                    outcome = host.pools.write(allocation_id, b"%d;" % next(self._line_numbers))
                     self.met[f"write-{outcome}"] += 1
         with self.ceph.now() as state:
             while state.conflicts:
@@ -98,14 +97,14 @@ class PoolRules:
     def _check_fence(self, state: CephState, node_id: str, address: str) -> None:
         """Check that a newly fenced host was declared lost, or lately had no watcher for its whole failover wait."""
         if any(address in state.watchers(image) for image in state.images):
-            self._watched_ms[node_id] = state.now_ms
-        unwatched_ms = state.now_ms - self._watched_ms.setdefault(node_id, state.now_ms)
+            self._last_watched_at_ms[node_id] = state.now_ms
+        unwatched_ms = state.now_ms - self._last_watched_at_ms.setdefault(node_id, state.now_ms)
         if unwatched_ms >= (self.waits_s[node_id] - _MARGIN_S) * 1000:
-            self._fenceable_ms[node_id] = state.now_ms
+            self._last_fenceable_at_ms[node_id] = state.now_ms
         if address in state.blocklist and node_id not in self._fenced:
             self.met["fence-set"] += 1
             self._fenced.add(node_id)
-            qualified_lately = state.now_ms - self._fenceable_ms.get(node_id, 0) <= _LATE_FENCE_MS
+            qualified_lately = state.now_ms - self._last_fenceable_at_ms.get(node_id, 0) <= _LATE_FENCE_MS
             if node_id not in self.declared_lost and not qualified_lately:
                 self._violations.add(NO_RESTART, f"{node_id} was fenced although its guests had their disks open")
         elif address not in state.blocklist and node_id in self._fenced:
@@ -119,7 +118,8 @@ class PoolRules:
             guest = self._guests.pop((node_id, allocation_id))
             has_ended = host.guests.get(allocation_id) is not guest or allocation_id not in host.running()
             lost_power = guest.state is GuestState.OFF
-            if has_ended and not (lost_power or node_id in self._fenced or guest.instance_id in self.touched):
+            has_cause = lost_power or node_id in self._fenced or guest.instance_id in self.touched
+            if has_ended and not has_cause:
                 self._violations.add(NO_RESTART, f"{node_id} has ended the guest of {guest.instance_id}")
 
     def _check_running_guests(self, node_id: str, host: MemoryHost) -> None:
@@ -132,32 +132,33 @@ class PoolRules:
             if allocation_id not in known and guest.instance_id not in self.touched:
                 self.met["failover"] += 1  # it runs in a new allocation, although the operator has asked for nothing
             known.add(allocation_id)
-            image, _ = self._written.setdefault(guest.instance_id, (root.name, b""))
-            if image != root.name and guest.instance_id not in self.given_up:
-                self._violations.add(NO_LOSS, f"{guest.instance_id} runs on {root.name}, and not on {image}")
+            original, _ = self._root_image_by_instance.setdefault(guest.instance_id, (root.name, b""))
+            if original != root.name and guest.instance_id not in self.given_up:
+                self._violations.add(NO_LOSS, f"{guest.instance_id} runs on {root.name}, and not on {original}")
 
     def _check_writes(self, state: CephState) -> None:
         """Check that each root image still begins with all that it held at the last check. Guests only append."""
-        for instance_id, (name, content) in sorted(self._written.items()):
+        for instance_id, (name, content) in sorted(self._root_image_by_instance.items()):
             if instance_id in self.given_up:
                 continue
             if name in state.images and state.images[name].content.startswith(content):
-                self._written[instance_id] = name, state.images[name].content
+                self._root_image_by_instance[instance_id] = name, state.images[name].content
             else:
                 self._violations.add(NO_LOSS, f"{name} of {instance_id} is gone, or was overwritten")
 
     def unsettled(self, server: SimulatedServer) -> Iterator[tuple[str, str]]:
         """Yield where rows, hosts and Ceph still differ, each as a rule and a sentence."""
         self.look()
-        running = {key for host in self.hosts.values() for key in host.running()}
+        running = {allocation_id for host in self.hosts.values() for allocation_id in host.running()}
         stored_disks = {
             f"bc-{row['disk_id']}" for row in server.query("SELECT disk_id FROM pool_disks WHERE NOT deleted")
         }
-        for instance_id, (name, _) in sorted(self._written.items()):
+        for instance_id, (name, _) in sorted(self._root_image_by_instance.items()):
             if instance_id not in self.given_up and name not in stored_disks:
                 yield NO_LOSS, f"the database has no disk {name} of {instance_id}, or has deleted it"
         rows = server.query("SELECT name, allocation_id, state, reason, part_of FROM instances ORDER BY instance_id")
         for row in rows:
+            # A row with `part_of` is the hidden copy that a migration or a failover leaves, and must end as deleted.
             is_at_rest = row["state"] == "deleted" or (row["state"] in {"running", "stopped"} and not row["part_of"])
             agrees_with_host = (row["state"] == "running") == (row["allocation_id"] in running)
             if not is_at_rest or not agrees_with_host:

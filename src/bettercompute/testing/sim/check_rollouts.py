@@ -95,7 +95,8 @@ class RolloutRules:
         active = [row["node_id"] for row in self._commands(rollout) if _is_active(row)]
         if len(active) > rollout["at_once"]:
             yield "the concurrency limit is never exceeded", f"{active} are active"
-        # Each active node may be the next to be lost.
+        # A node that the change has cut off must hold its slot or count as a failure, so both limits together bound
+        # the lost nodes. The active ones count too, because each may be lost next.
         elif len(lost := self._lost_nodes(rollout)) + len(active) > rollout["at_once"] + rollout["failures_max"]:
             yield "no rollout loses more nodes than its limits allow", f"{lost} are lost, and {active} are active"
         if len(attempts := self._attempts(rollout, command["node_id"])) > 1:
@@ -104,12 +105,11 @@ class RolloutRules:
     def _check_end(self, rollout: Values) -> Iterator[tuple[str, str]]:
         # `met` counts the situations that the simulation has covered.
         self._frames.met[f"rollout-{rollout['state']}"] += 1
-        self._frames.met.update(
-            "rollout-turn-missed" for row in self._commands(rollout) if self._expired_unstarted(row)
-        )
+        self._frames.met.update("rollout-turn-missed" for row in self._commands(rollout) if self._is_replaceable(row))
         if rollout["type"] == "spec":
-            self._frames.met.update("rollout-superseded" for n in self._nodes(rollout) if n["reason"] == "superseded")
-            return
+            superseded = [node for node in self._nodes(rollout) if node["reason"] == "superseded"]
+            self._frames.met.update("rollout-superseded" for _ in superseded)
+            return  # a spec rollout sends no commands
         for node in self._nodes(rollout):
             attempts = self._attempts(rollout, node["subject"])
             if len(attempts) > 1:  # a command that seemed to have expired has begun after all
@@ -121,14 +121,12 @@ class RolloutRules:
 
     def _attempts(self, rollout: Values, node_id: str) -> list[Values]:
         """Return the rollout's commands for a node, without the expired ones that it may replace."""
-        return [
-            row for row in self._commands(rollout) if row["node_id"] == node_id and not self._expired_unstarted(row)
-        ]
+        return [row for row in self._commands(rollout) if row["node_id"] == node_id and not self._is_replaceable(row)]
 
-    def _expired_unstarted(self, command: Values) -> bool:
+    def _is_replaceable(self, command: Values) -> bool:
         """Return whether a command expired and may be sent again: it never began, or may safely run once more."""
-        late = command["state"] == CommandState.EXPIRED or command["reason"] == "rejected-expired"
-        return late and (
+        has_expired = command["state"] == CommandState.EXPIRED or command["reason"] == "rejected-expired"
+        return has_expired and (
             not self._frames.has_begun(command["id"])
             or self._frames.may_run_again(command["node_id"], command["id"], command["kind"])
         )

@@ -80,7 +80,8 @@ class FailoverDrill:
         self._neighbour, self._spare, self._in_repair = self._others[:3]
         pool_wait_s = _LONG_WAIT_S if drawn.long_wait else SHORT_WAIT_S
         self._wait_s = _OLDER_WAIT_S if drawn.older_bcd else pool_wait_s
-        bound_s = self._wait_s + _BOUND_S + _DETOUR_S * (drawn.spare_without_ceph + drawn.agent_without_ceph)
+        detours = sum((drawn.spare_without_ceph, drawn.agent_without_ceph))
+        bound_s = self._wait_s + _BOUND_S + _DETOUR_S * detours
         self._rules = FailoverRules(context.pools, context.violations, bound_ms=int(bound_s * 1000))
         self._faults_seen = 0
         self._released: set[RestartBlocker] = set()
@@ -99,7 +100,7 @@ class FailoverDrill:
         if self.drawn.crowded:
             await self._create("idle", self._victim)
             await self._create("ballast", self._neighbour)
-        await self._until(lambda: not self._rules.down())
+        await self._until_vms_run()
         if self.drawn.crowded:
             await self._context.operator.retrying(partial(self._stop_or_delete, "idle", "stop"))
         await self._watch(self._context.rng.uniform(2, 10))  # start the outage anywhere between two heartbeats
@@ -123,17 +124,7 @@ class FailoverDrill:
             longest_part, *shorter_parts = rng.sample(_OUTAGES[self._outage], len(_OUTAGES[self._outage]))
             with longest_part(context, victim):
                 with shorter_parts[0](context, victim) if shorter_parts else contextlib.nullcontext():
-                    if self.drawn.returns_early:  # just before or after the fence
-                        await self._watch(self._wait_s + rng.uniform(20, 40))
-                    else:
-                        await self._until(lambda: not self._rules.down())
-                        self._log("the VMs run")
-                    if self.drawn.bcd_restarts and self._outage in {"cut_off", "loses_ceph"}:
-                        self._log(f"the bcd of {victim.node_id} restarts")
-                        victim.restart(reboot=False)
-                        if self.drawn.older_bcd:  # it restores its guests' network before it checks for a fence
-                            self._rules.excused.add(victim.node_id)
-                    await self._watch(3)
+                    await self._sit_out_full_outage()
                 if self.drawn.older_bcd:  # it restores its guests' network as soon as it reaches a gateway
                     self._rules.excused.add(victim.node_id)
                 if shorter_parts:
@@ -144,7 +135,25 @@ class FailoverDrill:
             self._log(f"{victim.node_id} returns")
             self._rules.restart_time_limit()
             await self._watch(8)
-            await self._until(lambda: not self._rules.down())
+            await self._until_vms_run()
+
+    async def _sit_out_full_outage(self) -> None:
+        """Wait for the failover, or only until about the fence. Then restart the victim's bcd, if that was drawn."""
+        victim = self._victim
+        if self.drawn.returns_early:  # just before or after the fence
+            await self._watch(self._wait_s + self._context.rng.uniform(20, 40))
+        else:
+            await self._until_vms_run()
+            self._log("the VMs run")
+        if self.drawn.bcd_restarts and self._outage in {"cut_off", "loses_ceph"}:
+            self._log(f"the bcd of {victim.node_id} restarts")
+            victim.restart(reboot=False)
+            if self.drawn.older_bcd:  # it restores its guests' network before it checks for a fence
+                self._rules.excused.add(victim.node_id)
+        await self._watch(3)
+
+    async def _until_vms_run(self) -> None:
+        await self._until(lambda: not self._rules.down())
 
     async def _obstruct(self, obstacles: contextlib.ExitStack) -> None:
         context, drawn = self._context, self.drawn
@@ -188,11 +197,11 @@ class FailoverDrill:
             await asyncio.sleep(_ALERT_S)  # give the stopped VM time to compete for the free capacity
             await context.operator.retrying(partial(self._stop_or_delete, "ballast", "delete"))
             return True
-        applies = {
+        is_justified_by_brake = {
             "pool-unreachable": self._outage == "loses_ceph",
             "own-outage": bool(context.faults["worker-crash"] or context.faults["gateway-crash"]),
         }
-        return applies.get(brake, False) and await self._declare_lost(brake)
+        return is_justified_by_brake.get(brake, False) and await self._declare_lost(brake)
 
     async def _declare_lost(self, why: str) -> bool:
         context, node_id = self._context, self._victim.node_id

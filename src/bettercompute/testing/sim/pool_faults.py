@@ -27,7 +27,7 @@ _POLLS: Final = 300
 
 async def host_killed(context: SimulationContext, for_s: float) -> None:
     """Cut a host's power, without closing its connections."""
-    with _one_host(context) as node:
+    with _reserve_healthy_host(context) as node:
         if node is not None:
             context.log(f"{node.node_id} loses its power, for {for_s:.1f} s")
             with without_power(context, node):
@@ -36,7 +36,7 @@ async def host_killed(context: SimulationContext, for_s: float) -> None:
 
 async def host_frozen(context: SimulationContext, for_s: float) -> None:
     """Freeze a host with its guests. After the thaw, the guests write to their disks before bcd runs again."""
-    with _one_host(context) as node:
+    with _reserve_healthy_host(context) as node:
         if node is not None and node.process is not None and not node.process.paused:
             context.log(f"{node.node_id} is frozen, for {for_s:.1f} s")
             with frozen(context, node):
@@ -45,10 +45,10 @@ async def host_frozen(context: SimulationContext, for_s: float) -> None:
 
 async def host_cut_off(context: SimulationContext, for_s: float) -> None:
     """Cut a host off from the control plane, from Ceph, or from both. The links return one after the other."""
-    with _one_host(context) as node:
+    with _reserve_healthy_host(context) as node:
         if node is not None:
             cut_by_name = {"the control plane": without_control_plane, "Ceph": without_ceph}
-            names = context.rng.sample(sorted(cut_by_name), context.rng.choice((1, 2, 2)))
+            names = context.rng.sample(sorted(cut_by_name), context.rng.choice((1, 2, 2)))  # mostly both
             cuts = [cut_by_name[name] for name in names]
             context.log(f"{node.node_id} is cut off from {' and '.join(names)}, for {for_s:.1f} s")
             with cuts[0](context, node):
@@ -86,6 +86,7 @@ async def ceph_outage(context: SimulationContext, for_s: float) -> None:
 
 async def agent_late(context: SimulationContext, for_s: float) -> None:
     """Pause an agent within a command, which it finishes after the other agent has carried out newer ones."""
+    # Wait until some agent has a command under way. Give up if none comes.
     for _ in range(_POLLS):
         rows = context.ledger.rows["commands"].values()
         unfinished = [row for row in rows if row["state"] < TERMINAL_FROM and row["kind"] != "storage.status"]
@@ -107,7 +108,7 @@ async def agent_late(context: SimulationContext, for_s: float) -> None:
 
 
 @contextlib.contextmanager
-def _one_host(context: SimulationContext) -> Iterator[BcdNode | None]:
+def _reserve_healthy_host(context: SimulationContext) -> Iterator[BcdNode | None]:
     """Reserve and yield a host that is not already killed, frozen or cut off. None: there is no such host."""
     free = context.pools.hosts.keys() - context.pools.struck
     nodes = [node for node in context.nodes if isinstance(node, BcdNode) and node.node_id in free]
@@ -190,7 +191,7 @@ def empty_host_without_ceph(context: SimulationContext, node: BcdNode) -> Iterat
                 context.pools.met["start-without-ceph"] += 1
                 cut()
 
-        host.on_call = cut_at_start
+        host.on_call = cut_at_start  # the simulated host runs this hook whenever bcd calls it
         if context.rng.random() < 0.5:
             cut()
         yield

@@ -69,7 +69,7 @@ async def add_pool(context: SimulationContext) -> None:
 
 async def change_for_ever(context: SimulationContext) -> None:
     """Give each host a "quiet" instance that only a fault may restart, and keep changing a few "busy" ones."""
-    if not context.scenario.work.pool_every_s:
+    if not context.scenario.work.pool_every_s:  # the scenario has no work on pooled instances
         return
     rng = context.rng
     # Wait until an agent has reported the id of the Ceph cluster.
@@ -108,7 +108,8 @@ async def _repair_for_ever(context: SimulationContext) -> None:
         await asyncio.sleep(_REPAIR_EVERY_S)
         disabled = {row["node_id"] for row in context.server.query("SELECT node_id FROM capacity WHERE NOT enabled")}
         try:
-            await context.operator.retrying(partial(_recover, context, disabled - context.pools.struck))
+            returned = disabled - context.pools.struck  # `struck` has the hosts that are failing now
+            await context.operator.retrying(partial(_recover, context, returned))
         except BetterComputeError as error:
             context.log(f"the operator's care is refused: {error.message}")
         for row in context.server.query(_ATTACHED_ELSEWHERE):
@@ -116,8 +117,8 @@ async def _repair_for_ever(context: SimulationContext) -> None:
             await context.ask("pooled-repair", row["instance_id"], partial(take_forgotten, context, **dict(row)))
 
 
-async def _recover(context: SimulationContext, disabled: set[str], transaction: Transaction) -> None:
-    """Scan the pool and release the work that waits after a restore, and enable the `disabled` hosts that are back."""
+async def _recover(context: SimulationContext, returned: set[str], transaction: Transaction) -> None:
+    """Scan the pool and release the work that waits after a restore, and enable the hosts that have `returned`."""
     services = context.services
     if any(pool.unscanned for pool in await pools.list_all(transaction)):
         is_scanned = await scan.take_step(services, transaction, POOL, asked_by=OPERATOR) is None
@@ -128,7 +129,7 @@ async def _recover(context: SimulationContext, disabled: set[str], transaction: 
     if waiting := await recovery.waiting_work(transaction, at_most=None):
         await recovery.release(transaction, [work_item.id for work_item in waiting])
     for host in await pools.hosts(transaction, pool=POOL):
-        if host.node_id in disabled and host.connected and not host.fence_state:
+        if host.node_id in returned and host.connected and not host.fence_state:
             await hosts.enable(services, transaction, [host.node_id], terms={}, asked_by=OPERATOR)
 
 
@@ -145,6 +146,7 @@ async def _send_request(context: SimulationContext, verb: str, subject: str, *, 
 async def _request(
     context: SimulationContext, verb: str, subject: str, node_id: str | None, transaction: Transaction
 ) -> None:
+    """Make one request. `subject` is a new name for "create", a node id for "lost", and otherwise an instance id."""
     services, caller = context.services, lifecycle.Asker(context=context.services, name=OPERATOR)
     if verb == "create":
         placing = creation.Placing(pool=POOL, node_id=node_id)

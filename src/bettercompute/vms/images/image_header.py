@@ -87,13 +87,14 @@ def read_header(first_bytes: bytes, *, file_bytes: int, stated_format: str = "")
             raise _unreadable(f"is {name}: {fix}")
     if stated_format == "qcow2":
         raise _unreadable("was added as qcow2, but is not a qcow2 file: check its URL, or add it with `--format raw`")
-    partitioned = first_bytes.startswith(b"\x55\xaa", 510)
+    partitioned = first_bytes.startswith(b"\x55\xaa", 510)  # the signature of a boot sector
     is_raw = partitioned or stated_format == "raw"
     if not file_bytes or not is_raw:
         raise _unreadable("is neither a qcow2 file nor a raw disk with a boot sector: check its URL")
     if partitioned:
         _check_not_truncated(_end_of_partitions(first_bytes), file_bytes)
-    return Header(format="raw", disk_bytes=-(-file_bytes // _SECTOR_BYTES) * _SECTOR_BYTES)
+    sectors = -(-file_bytes // _SECTOR_BYTES)  # rounded up
+    return Header(format="raw", disk_bytes=sectors * _SECTOR_BYTES)
 
 
 def check_qcow2_is_complete(read: Callable[[int, int], bytes], *, file_bytes: int) -> None:
@@ -107,21 +108,25 @@ def check_qcow2_is_complete(read: Callable[[int, int], bytes], *, file_bytes: in
     )
     features, refcount_order = _QCOW2_VERSION_3.unpack_from(start, _QCOW2_HEADER.size) if version == 3 else (0, 4)
     cluster_bytes = 1 << cluster_bits
-    # The reference counts also cover internal snapshots, but do not tell how much of the last cluster must be there.
-    blocks = _numbers(read(refcounts_at, min(refcount_clusters << cluster_bits, _TABLE_BYTES_MAX)))
-    for block_at, index in {block_at: index for index, block_at in enumerate(blocks) if block_at}.items():
+    # First check that each cluster with a reference count begins within the file. This covers internal snapshots too.
+    refcount_table = _unpack_uint64s(read(refcounts_at, min(refcount_clusters << cluster_bits, _TABLE_BYTES_MAX)))
+    refcount_blocks = {block_at: index for index, block_at in enumerate(refcount_table) if block_at}
+    for block_at, index in refcount_blocks.items():
         _check_not_truncated(block_at + 1, file_bytes)
         if used := read(block_at, cluster_bytes).rstrip(b"\0"):
-            last_cluster = (index * cluster_bytes + len(used) - 1) * 8 >> refcount_order
+            last_used_byte = index * cluster_bytes + len(used) - 1
+            last_cluster = last_used_byte * 8 >> refcount_order  # each count has `2 ** refcount_order` bits
             _check_not_truncated((last_cluster << cluster_bits) + 1, file_bytes)
+    # Then follow the L1 and L2 tables, which map the disk to the file, and so show where its data must end.
     is_extended = bool(features & _EXTENDED_L2)
-    bytes_per_table = cluster_bytes // (16 if is_extended else 8) * cluster_bytes
-    l1_table = _numbers(read(l1_at, min(8 * l1_entries, _TABLE_BYTES_MAX)))
+    disk_bytes_per_table = cluster_bytes // (16 if is_extended else 8) * cluster_bytes
+    l1_table = _unpack_uint64s(read(l1_at, min(8 * l1_entries, _TABLE_BYTES_MAX)))
     # Each L2 table is read once, however many entries of a damaged file point to it.
     l2_tables = {entry & _OFFSET_MASK: index for index, entry in enumerate(l1_table) if entry & _OFFSET_MASK}
     for table_at, index in l2_tables.items():
         _check_not_truncated(table_at + cluster_bytes, file_bytes)
-        entries, left_bytes = _numbers(read(table_at, cluster_bytes)), disk_bytes - index * bytes_per_table
+        entries = _unpack_uint64s(read(table_at, cluster_bytes))
+        left_bytes = disk_bytes - index * disk_bytes_per_table
         ends = _ends_of_data(entries, cluster_bits=cluster_bits, left_bytes=left_bytes, is_extended=is_extended)
         _check_not_truncated(max(ends, default=0), file_bytes)
 
@@ -179,7 +184,7 @@ def _last_used_cluster(data: bytes, refcounts_at: int, *, cluster_bits: int, ref
     return max(len(used) - 1, 0) * 8 >> refcount_order
 
 
-def _numbers(table: bytes) -> tuple[int, ...]:
+def _unpack_uint64s(table: bytes) -> tuple[int, ...]:
     return struct.unpack_from(f">{len(table) // 8}Q", table)
 
 
@@ -190,7 +195,8 @@ def _ends_of_data(table: tuple[int, ...], *, cluster_bits: int, left_bytes: int,
     entries = zip(table[::2], table[1::2], strict=False) if is_extended else ((entry, 0xFFFF_FFFF) for entry in table)
     for index, (entry, bitmap) in enumerate(entries):
         if entry & _COMPRESSED:
-            # The packed data may end anywhere in its last sector.
+            # The low bits are the offset, and the bits above them count further sectors. The packed data may end
+            # anywhere in the last of these.
             more_sectors, offset = divmod(entry % _COMPRESSED, 1 << (62 - (cluster_bits - 8)))
             yield (offset // _SECTOR_BYTES + more_sectors) * _SECTOR_BYTES + 1
         elif entry & _OFFSET_MASK and not entry & _READS_AS_ZEROS:

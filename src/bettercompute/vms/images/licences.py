@@ -51,7 +51,7 @@ def add_image_licences(entry: messages.InstanceSpec, *, before: messages.Instanc
 
     The licences of a rebuild's image are added only when the rebuild has finished, because it may be cancelled.
     """
-    used = [] if entry.rebuilding else _of_system(entry)
+    used = [] if entry.rebuilding else _of_image_and_isos(entry)
     if before is not None and before.rebuilding:
         used += _used_despite_cancellation(entry, before=before)
     entry.licences[:] = merged(entry.licences, used, entry.rescue_image.licences)
@@ -64,9 +64,10 @@ def _used_despite_cancellation(spec: messages.InstanceSpec, *, before: messages.
     if spec.rebuilding and spec.rebuilds > before.rebuilds:
         # A second rebuild replaces the first, which the host may have finished already. If the second is then
         # cancelled, the instance keeps the disk of the first.
-        return _of_system(before)
+        return _of_image_and_isos(before)
+    # The request has changed the CD drives or begun a rescue, so the guest can use the ISO files in any case.
     if spec.cd_drives != before.cd_drives or spec.HasField("rescue_image"):
-        return _of_media(spec)
+        return _of_isos(spec)
     return []
 
 
@@ -86,7 +87,8 @@ def reset_to_finished_rebuild(entry: messages.InstanceSpec, *, asked: messages.I
 
     `asked` is the spec that the last rebuild's request wrote, and `entry` has that rebuild undone.
     """
-    set_licences(entry, [name for name in entry.licences if name not in asked.licences])
+    added_since = [name for name in entry.licences if name not in asked.licences]
+    set_licences(entry, added_since)  # also adds those of `entry.image`, which is the finished rebuild's
 
 
 def _record_sold_of_import(spec: messages.InstanceSpec, *, before: messages.InstanceSpec) -> None:
@@ -118,7 +120,7 @@ def reset_to_image_licences(entry: messages.InstanceSpec) -> None:
 
 def of_backup(entry: messages.InstanceSpec) -> list[str]:
     """Return the licences to store with a backup. During a rebuild, these cover both the old and the new disk."""
-    return merged(entry.licences, _of_system(entry))
+    return merged(entry.licences, _of_image_and_isos(entry))
 
 
 def list_sold(entry: messages.InstanceSpec) -> list[str]:
@@ -146,13 +148,14 @@ def record_sold_before_reinstall(entry: messages.InstanceSpec) -> None:
 
 def record_sold(entry: messages.InstanceSpec, names: Sequence[str]) -> None:
     """Store which licences an order includes, whatever its instance gets later."""
-    entry.shop.licences[:], entry.shop.licences_recorded = names, True
+    entry.shop.licences[:] = names
+    entry.shop.licences_recorded = True
 
 
-def _of_system(spec: messages.InstanceSpec) -> list[str]:
+def _of_image_and_isos(spec: messages.InstanceSpec) -> list[str]:
     """Return the licences of the root disk's image, and of the ISO files in the CD drives."""
-    return [*spec.image.licences, *_of_media(spec)]
+    return [*spec.image.licences, *_of_isos(spec)]
 
 
-def _of_media(spec: messages.InstanceSpec) -> list[str]:
+def _of_isos(spec: messages.InstanceSpec) -> list[str]:
     return [name for iso in cd_drives.media(spec) for name in iso.licences]

@@ -46,8 +46,8 @@ def own_root_bytes(entry: messages.InstanceSpec) -> int:
 
 
 def volume_id_of(entry: messages.InstanceSpec, key: str) -> str:
-    """Return the volume id for a disk whose `volume_id` is `key`. For the root disk, that is the boot volume's id."""
-    return key or entry.pool.boot_volume_id
+    """Translate a disk's `volume_id` in the spec to the one in its row: `ROOT` becomes the boot volume's id, if any."""
+    return entry.pool.boot_volume_id if key == ROOT else key
 
 
 def current_disks(entry: messages.InstanceSpec) -> dict[str, messages.PoolDisk]:
@@ -60,7 +60,10 @@ def current_disks(entry: messages.InstanceSpec) -> dict[str, messages.PoolDisk]:
 def is_ready(entry: messages.InstanceSpec) -> bool:
     """Return whether a host finds the image, its whole size and a key for every disk of the guest."""
     disks = current_disks(entry)
-    return all(key in disks and disks[key].user and disks[key].size_bytes >= size for key, size in sizes(entry).items())
+    return all(
+        volume_id in disks and disks[volume_id].user and disks[volume_id].size_bytes >= size_bytes
+        for volume_id, size_bytes in sizes(entry).items()
+    )
 
 
 def has_new_disk(entry: messages.InstanceSpec, *, before: messages.InstanceSpec) -> bool:
@@ -82,6 +85,7 @@ def cancelled_rebuild_disk_ids(entry: messages.InstanceSpec) -> list[str]:
     for disk in disks:
         is_from_cancelled_rebuild = disk.rebuilds > entry.rebuilds
         has_older_disk = any(other.volume_id == disk.volume_id and other.rebuilds < disk.rebuilds for other in disks)
+        # A volume that the spec still lists keeps its only disk, even if that was made for the cancelled rebuild.
         is_still_needed = disk.volume_id in wanted and not has_older_disk
         if is_from_cancelled_rebuild and not is_still_needed:
             disk_ids.append(disk.disk_id)
@@ -129,7 +133,8 @@ def without_keys(pool: messages.InstancePool) -> messages.InstancePool:
 def check_may_rebuild(entry: messages.InstanceSpec) -> None:
     """Refuse a rebuild on top of unfinished ones, whose disks would pile up or be mistaken for restored volumes."""
     volume_ids = [disk.volume_id for disk in entry.pool.disks]
-    is_restoring_volumes = any(volume_ids.count(key) > 1 for key in volume_ids if key != ROOT)
+    # A volume has two disks, the old and the new one, while a backup is restored into it.
+    is_restoring_volumes = any(volume_ids.count(volume_id) > 1 for volume_id in volume_ids if volume_id != ROOT)
     if volume_ids.count(ROOT) >= ROOT_DISKS_MAX or is_restoring_volumes:
         problem = f"the last rebuild of instance {entry.name} has not finished"
         fix = f"wait, or run `better-compute instances rebuild {entry.name} --cancel`"
@@ -137,7 +142,7 @@ def check_may_rebuild(entry: messages.InstanceSpec) -> None:
 
 
 def is_valid(entry: messages.InstanceSpec) -> bool:
-    """Return whether a request could have written the list."""
+    """Return whether the list of disks is consistent with the rest of the spec, as it is after every request."""
     if not entry.HasField("pool"):
         return True
     disks = entry.pool.disks

@@ -83,10 +83,9 @@ def attach(entry: messages.InstanceSpec, state: State, *, volume_id: str, disk_i
     """List a volume in the spec of an instance of its pool."""
     _check_can_change(entry, state)
     # Forget the deleted volumes whose removal the host has confirmed. Their disks are no longer in `pool.disks`.
-    listed = {disk.volume_id for disk in entry.pool.disks}
-    _keep_only_volumes(
-        entry, {volume.volume_id for volume in entry.volumes if not volume.deleted or volume.volume_id in listed}
-    )
+    with_disk = {disk.volume_id for disk in entry.pool.disks}
+    kept_ids = {volume.volume_id for volume in entry.volumes if not volume.deleted or volume.volume_id in with_disk}
+    _keep_only_volumes(entry, kept_ids)
     if any(volume.volume_id == volume_id for volume in entry.volumes):
         problem = f"instance {entry.name} has a copy of this volume from a backup, with the same serial number"
         remove = f"better-compute instances set {entry.name} --remove-volume {volume_id} --wait 1m"
@@ -109,12 +108,11 @@ def detach(entry: messages.InstanceSpec, state: State, *, volume_id: str) -> Non
         raise conflict(Code.IN_USE, f"instance {entry.name} boots from this volume", "delete the instance first")
     _check_can_change(entry, state)
     entries.check_unprotected(entry)
-    if holder := next((snapshot.name for snapshot in entry.snapshots if volume_id in snapshot.volume_ids), ""):
-        # A snapshot that is not kept is already being removed.
-        is_kept = any(kept.name == holder for kept in snapshots.kept(entry))
-        fix = f"first run `better-compute instances snapshot {entry.name} --remove {holder} --wait 1m`"
-        problem = f"the snapshot {holder} of instance {entry.name} includes this volume"
-        if not is_kept:
+    if snapshot_name := next((snapshot.name for snapshot in entry.snapshots if volume_id in snapshot.volume_ids), ""):
+        is_being_removed = all(kept.name != snapshot_name for kept in snapshots.kept(entry))
+        fix = f"first run `better-compute instances snapshot {entry.name} --remove {snapshot_name} --wait 1m`"
+        problem = f"the snapshot {snapshot_name} of instance {entry.name} includes this volume"
+        if is_being_removed:
             raise conflict(Code.IN_USE, problem, "wait until its removal has finished")
         raise conflict(Code.IN_USE, problem, fix, customer_fix="remove that snapshot first")
     _keep_only_volumes(entry, {volume.volume_id for volume in entry.volumes} - {volume_id})
