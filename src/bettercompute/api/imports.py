@@ -43,7 +43,8 @@ async def begin_import(
         mac_address=request.mac_address or "",
         firmware=request.firmware,
         generation_id=request.generation_id or "",
-        # The instance avoids nested virtualization and file system freezes where the source VM did without them.
+        # Windows gets no nested virtualization if the source VM had none. Unless `freeze` is set, backups freeze the
+        # guest's file systems only if the source's backups did.
         avoids_nesting=request.os == WINDOWS and not request.source_nested,
         avoids_freezing=request.freeze is None and not request.source_freezes,
         upstream_mac=request.upstream_mac,
@@ -82,7 +83,8 @@ async def begin_import(
             ),
         )
         if existed:
-            instance = await import_options.apply_repeated_request(requester, transaction, instance, _repeated(request))
+            repeated = _repeated_request(request)
+            instance = await import_options.apply_repeated_request(requester, transaction, instance, repeated)
         warnings = await imports.host_warnings(transaction, instance)
         # Each public IPv4 address, with the MAC address that the upstream provider binds it to, or None.
         bindings = await mac_addresses.of_instance(transaction, instance)
@@ -103,10 +105,12 @@ async def begin_import(
             },
         )
 
-    return await (context.database.rolling_back(work) if request.dry_run else once(BegunImportShape, work))
+    if request.dry_run:
+        return await context.database.rolling_back(work)
+    return await once(BegunImportShape, work)
 
 
-def _repeated(request: ImportRequest) -> import_options.RepeatedRequest:
+def _repeated_request(request: ImportRequest) -> import_options.RepeatedRequest:
     """Return the options that a repeated request states, for comparison with the existing import."""
     # `from_source` names the fields that were read from the source VM, and not chosen by the user.
     stated = request.model_dump(exclude_unset=True, exclude_none=True, exclude={"seed", *request.from_source})

@@ -61,6 +61,7 @@ async def start_machine_rollout(
         why=body.why,
         idempotency_key=idempotency_key,
     )
+    # This plan only fills the answer. `services.begin` makes its own, in the transaction that starts the rollout.
     planned: Sequence[PlannedMachine] = ()
     try:
         async with context.database.transaction() as transaction:
@@ -72,8 +73,8 @@ async def start_machine_rollout(
             raise
     if body.dry_run:
         return await _answer(context, machine_request, planned, rollout=None)
-    begun = await services.begin(context, rollout_request)
-    return await _answer(context, machine_request, planned, await rollouts.read(context, begun))
+    rollout_id = await services.begin(context, rollout_request)
+    return await _answer(context, machine_request, planned, await rollouts.read(context, rollout_id))
 
 
 def _machine_request(body: NewMachineRollout) -> MachineRequest:

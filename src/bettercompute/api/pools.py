@@ -52,8 +52,8 @@ async def list_pools(
     limit: Limit = PAGE_ROWS,
 ) -> Page[PoolShape]:
     """List storage pools by name."""
-    found = [pool for pool in await pools.list_all(context.database) if pool.name > (after or "")][:limit]
-    page = await _shapes(context.database, found)
+    after_cursor = [pool for pool in await pools.list_all(context.database) if pool.name > (after or "")]
+    page = await _shapes(context.database, after_cursor[:limit])
     return Page(items=page, next=next_cursor(page, limit, lambda last: last.name))
 
 

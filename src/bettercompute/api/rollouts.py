@@ -48,7 +48,7 @@ from bettercompute.store import approvers, channels, followers, machine_workflow
 from bettercompute.store.rollouts import NEWEST, NodeOfRollout, StoredRollout
 
 # Reasons for waiting that concern a daemon's connection. For a machine, that daemon is its site agent.
-_ABOUT_SESSIONS = frozenset({NodeWaitsFor.AWAY, NodeWaitsFor.LOCKED, NodeWaitsFor.UPGRADE_ONLY})
+_CONNECTION_REASONS = frozenset({NodeWaitsFor.AWAY, NodeWaitsFor.LOCKED, NodeWaitsFor.UPGRADE_ONLY})
 # The API shows these internal types as a plain spec or command rollout, with `follows` or `drain` set.
 _SHOWN_AS: dict[str, str] = {WorkflowType.FOLLOW: WorkflowType.SPEC, WorkflowType.DRAIN: WorkflowType.COMMAND}
 
@@ -142,7 +142,9 @@ async def list_rollouts(
         return Page(items=[], next=None)  # a cursor in `next` would reveal a rollout's id
     if following:
         open_followers = await followers.list_open(context.database)
-        page = [rollout for rollout in open_followers if rollout.rollout_id < (after or NEWEST)][:limit]
+        # Ids sort by time, so the rollouts after the cursor are those with smaller ids.
+        after_cursor = [rollout for rollout in open_followers if rollout.rollout_id < (after or NEWEST)]
+        page = after_cursor[:limit]
     else:
         page = await rollouts.page(context.database, before=after or NEWEST, page_size=limit)
     visible = await label_scopes.rollouts_within(context.database, caller, page)
@@ -288,10 +290,11 @@ async def read(context: ApiContext, rollout_id: str) -> RolloutShape:
 async def _shapes(
     context: ApiContext, found: Sequence[StoredRollout], counts: Mapping[str, dict[str, int]]
 ) -> dict[str, RolloutShape]:
-    # `held`: all of the rollout's commands were created at its start, as one batch that approvers must sign.
-    batches = await approvers.batches_by_id(context.database, [rollout.rollout_id for rollout in found if rollout.held])
-    current = await approvers.current(context.database) if batches else None
-    threshold = 0 if current is None else current.approvers.threshold
+    # All commands of a `held` rollout were created at its start, as one batch that approvers must sign.
+    held_ids = [rollout.rollout_id for rollout in found if rollout.held]
+    batches = await approvers.batches_by_id(context.database, held_ids)
+    approver_list = await approvers.current(context.database) if batches else None
+    threshold = 0 if approver_list is None else approver_list.approvers.threshold
     return {
         rollout.rollout_id: _shape(rollout, counts[rollout.rollout_id], batches.get(rollout.rollout_id), threshold)
         for rollout in found
@@ -380,7 +383,7 @@ def _node_shape(node: NodeOfRollout, rollout: StoredRollout) -> RolloutNode:
                 other_work=node.other_work,
             ),
         )
-        if node.agent_id is not None and reason in _ABOUT_SESSIONS:
+        if node.agent_id is not None and reason in _CONNECTION_REASONS:
             message = f"site agent {node.agent_id}: {message}"
     shape = RolloutNode(
         node_id=node.subject,

@@ -55,6 +55,7 @@ class RolloutWatch:
         """The node id for each command that may still be running, by command id."""
         self._ended: set[str] = set()
         """The nodes whose end has been reported to `progress`."""
+        # The notes that were printed last, so that a poll does not repeat them.
         self._reported_waiting = False
         self._reported_pause = ""
         self._reported_ceph = ""
@@ -83,7 +84,7 @@ class RolloutWatch:
             wait_ms = int(min(interval_ms, 1000 * _seconds_until(until)))
             self.rollout = self._get(path_of("rollouts", self._id), since=before["revision"], wait_ms=wait_ms)
             changed = self.rollout["revision"] != before["revision"]
-            # If only a count is shown, there is no need to fetch the nodes.
+            # A `RunProgress` that names no nodes shows only a count, so there is no need to fetch the nodes.
             if self._live is None and isinstance(progress, RunProgress) and not progress.names_nodes:
                 progress.advance(_ended_count(self.rollout) - _ended_count(before))
             else:
@@ -110,8 +111,10 @@ class RolloutWatch:
         A node that has started but not finished is of interest in two cases: for live output, and when it is retried
         after a failure. If neither applies, only the nodes that have succeeded are fetched.
         """
-        only_successes = all(status["nodes"]["succeeded"] == _ended_count(status) for status in (before, self.rollout))
-        if self._live is not None or not only_successes:
+        all_ended_nodes_succeeded = all(
+            status["nodes"]["succeeded"] == _ended_count(status) for status in (before, self.rollout)
+        )
+        if self._live is not None or not all_ended_nodes_succeeded:
             return self._nodes(since=before["revision"])
         return self._nodes(since=before["revision"], state="succeeded") if self.rollout["nodes"]["succeeded"] else []
 
@@ -216,8 +219,9 @@ class RolloutOutcome:
             output.note(f"skipped, in use: {fold(self.occupied)}")
         if self.not_asked:
             open_count = sum(command["state"] not in TERMINAL for command in self.commands)
-            failed = sum(command["state"] != "succeeded" for command in self.commands) - open_count
-            failed += sum(map(len, (*self.unable.values(), *self.harmed.values())))
+            failed_commands = sum(command["state"] != "succeeded" for command in self.commands) - open_count
+            other_failed_nodes = sum(map(len, (*self.unable.values(), *self.harmed.values())))
+            failed = failed_commands + other_failed_nodes
             output.note(
                 f"{failed} failed and {open_count} did not answer; {output.pluralize(len(self.not_asked), 'node')} not "
                 f"asked: {fold(self.not_asked)}"
@@ -288,13 +292,13 @@ def read_outcome(client: ApiClient, rollout: dict[str, Any], *, successes: bool 
         for node in client.pages(f"{path_of('rollouts', rollout_id)}/nodes"):
             if node["state"] == "skipped" and node["reason"] == "in-use":
                 occupied.append(node["node_id"])
-            elif node["command_id"] is not None and node["state"] != "waiting":
+            elif node["command_id"] is not None and node["state"] != "waiting":  # it was started
                 node_by_command[node["command_id"]] = node["node_id"]
                 if node["state"] == "succeeded":
                     succeeded.add(node["command_id"])
                 elif node["reason"] in _HARM_REASONS:
                     harmed.setdefault(node["message"], []).append(node["node_id"])
-            elif node["state"] == "failed":
+            elif node["state"] == "failed":  # it never got a command
                 unable.setdefault(node["message"], []).append(node["node_id"])
             else:
                 not_asked.append(node["node_id"])

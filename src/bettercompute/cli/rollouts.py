@@ -54,6 +54,7 @@ def list_rollouts(
     following: Annotated[bool, typer.Option("--following", help="Only open rollouts that follow a selector.")] = False,
 ) -> None:
     """List rollouts, the newest first."""
+    # `output.run` and `output.each` turn an error of a call or an iterator into a message and an exit code.
     client = output.run(lambda: ApiClient.from_environment(api))
     found = output.each(islice(client.pages("/v1/rollouts", following=following or None), limit))
     if json:
@@ -322,7 +323,7 @@ def _begin(change: dict[str, Any], run_options: RunOptions, *, detach: bool, api
         hint = output.run(lambda: selector_hints.likely_label(client, rollout["follows"]))
         output.note("; ".join(filter(None, ("no node matches the selector yet", hint))))
     if rollout["approvals_required"]:
-        version = rollout["version"]
+        version = rollout["version"]  # empty for a change of the spec
         why = f"{version} is a downgrade for some of these nodes" if version else "this value acts as root on the nodes"
         output.note(
             f"APPROVAL_REQUIRED: {why}, and approvers must sign before any node gets it: "
@@ -380,6 +381,7 @@ def _print_differences(machines: Iterable[dict[str, Any]]) -> None:
 
 
 def _print_reasons(client: ApiClient, rollout: dict[str, Any], *, state: str, style: str) -> None:
+    """Print the nodes that are in `state`, with one line for each reason."""
     if not rollout["nodes"][state]:
         return
     nodes_by_reason: dict[str, list[str]] = {}
@@ -414,7 +416,7 @@ def _describe_next(client: ApiClient, rollout: dict[str, Any]) -> str:
     rollout_id = rollout["rollout_id"]
     if rollout["state"] != "running":
         return f"{rollout['message']}; {resume_hint(rollout)}"
-    if has_caught_up(rollout):
+    if has_caught_up(rollout):  # it follows a selector, and only offline nodes are left
         return (
             f"next node: when one {'connects or ' if rollout['nodes']['waiting'] else ''}comes to match; "
             f"{_describe_halt(rollout)}; `better-compute rollouts cancel {rollout_id}` ends it"

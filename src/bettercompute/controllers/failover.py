@@ -49,7 +49,7 @@ class FailoverController:
             for node_id in await stored_fences.list_hosts_to_fence(self._database, offline_ms=fence.OFFLINE_MS):
                 await self._database.retrying(partial(fences.begin, self._context, node_id=node_id))
         has_more_to_fence = await self._fences.run()
-        # A fence is open until it is lifted. `is_busy`: the loop has found a running fence workflow.
+        # A fence is open until it is lifted. Skip the query if the loop has just found no running fence workflow.
         open_fences = await stored_fences.list_unlifted(self._database) if self._fences.is_busy else []
         self.interval_ms = _poll_interval_ms(open_fences, has_failover=has_failover)
         has_more_to_place = await self._place_if_due(open_fences)

@@ -25,6 +25,7 @@ from bettercompute.text.quantities import format_duration
 __all__ = ["remember_faults", "watched_progress"]
 
 AfterHarm: TypeAlias = Callable[[Transaction, StoredRollout, Sequence[str]], Awaitable[Mapping[str, str]]]
+"""Gets the ids of the nodes that have just failed after their change, and returns what to append to their messages."""
 
 
 async def remember_faults(transaction: Transaction, rollout: StoredRollout, canaries: Sequence[ReadyNode]) -> None:
@@ -45,6 +46,7 @@ async def fail_crashed_hosts(transaction: Transaction, rollout: StoredRollout, *
     A host is empty during its turn and its soak, so a kernel that crashes under VMs shows only later.
     """
     rebooted = await rollout_watch.rebooted(transaction, rollout)
+    # An `excused` reboot is not the change's fault. Store that boot, so that only a later one counts.
     await rollout_watch.remember_boots(transaction, [node.workflow_id for node in rebooted if node.excused])
     message = "it rebooted after its turn, and no command had asked for that"
     failed = {
@@ -66,8 +68,7 @@ async def watched_progress(
 ) -> RolloutProgress:
     """Record the failures of changed nodes, and return the progress of a locked rollout.
 
-    A changed node fails if it stays offline for too long, or if it is a canary and fails its soak. `after_harm` gets
-    the ids of these nodes, and returns what to append to their messages.
+    A changed node fails if it stays offline for too long, or if it is a canary and fails its soak.
     """
     progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
     # `watch_ms` is the time after its change in which a node's disconnect counts against the rollout.
@@ -84,6 +85,7 @@ async def watched_progress(
                 workflow_id=node.workflow_id, state=WorkflowState.FAILED, reason="lost", message=message
             )
     updated_memories: dict[str, CanaryMemory] = {}
+    # Read the canaries only if the one that was changed last is still soaking. Otherwise none is.
     if _is_soaking(rollout, progress, changed_for_ms=rollout.now_ms - progress.last_canary_ended_at_ms):
         canaries = await rollout_watch.canaries(transaction, rollout, state=WorkflowState.SUCCEEDED)
         for workflow_id, (memory, canary) in canaries.items():

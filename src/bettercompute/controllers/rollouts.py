@@ -176,7 +176,7 @@ class RolloutController:
         return taken.changed or await self._act(transaction, rollout, clocks)
 
     async def _step_drains(self, transaction: Transaction, rollout: StoredRollout, clocks: Clocks) -> bool:
-        # This comes first, so that no further host gets its command in the step that finds a crash.
+        # Look for crashed hosts first, so that no further host gets its command in the step that finds a crash.
         is_watched = rollout.state in pacing.OPEN
         if is_watched and await fail_crashed_hosts(transaction, rollout, after_harm=self._after_harm(rollout)):
             return True
@@ -206,6 +206,7 @@ class RolloutController:
                 await self._finish(transaction, rollout, state)
                 return False
         if rollout.state in {RolloutState.PAUSED, RolloutState.HALTED}:
+            # Only the side effect is needed: it records the nodes that have failed since their change.
             await watched_progress(transaction, rollout, after_harm=self._after_harm(rollout))
         if rollout.state != RolloutState.RUNNING:
             return await self._end_stopped(transaction, rollout)
@@ -213,7 +214,7 @@ class RolloutController:
             # The operator's token is no longer valid. Pause rather than cancel, so that a colleague can take over.
             message = f"the API token of {rollout.leader}, who last started or resumed it, was revoked or has expired"
             await self._set_state(transaction, rollout, RolloutState.PAUSED, reason="token-revoked", message=message)
-            await services.publish_end(
+            await services.publish_end(  # it publishes the event for any stop, and ends nothing
                 self._context,
                 transaction,
                 telemetry.EVENT_ROLLOUT_PAUSED,
@@ -346,9 +347,10 @@ class RolloutController:
                 if canaries_only and not rollout.canaries_chosen:
                     canary_ids = [node.workflow_id for node in ready[: rollout.canaries]]
                     await rollouts.choose_canaries(transaction, rollout_id=rollout.rollout_id, workflow_ids=canary_ids)
-                candidates = ready[: progress.canaries_ready] if canaries_only else ready
+                candidates = ready[: progress.canaries_ready] if canaries_only else ready  # canaries sort first
                 slots = min(count, _starts_max(rollout))
-                if reboots.may_reboot(rollout) or rollout.skip_occupied:  # a host's lock comes before a pool's
+                if reboots.may_reboot(rollout) or rollout.skip_occupied:
+                    # Hosts must be locked before pools, and the check for Ceph below locks pools.
                     await occupancy.lock_disturbed_hosts(transaction, [node.subject for node in candidates])
                 nodes = await self._spared_by_ceph(transaction, rollout, candidates, slots=slots)
                 if not nodes:
@@ -381,12 +383,12 @@ class RolloutController:
         self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode], *, slots: int
     ) -> list[ReadyNode]:
         """Return up to `slots` nodes that need not wait for Ceph. If there is none, store why the rollout waits."""
-        # A drain can take hours, so it asks again before its command.
+        # A drain can take hours, so it checks Ceph again just before it sends its command.
         reboots_now = rollout.type != WorkflowType.DRAIN
-        held = await reboots.hold_back(transaction, rollout, nodes, reboots_now=reboots_now, slots=slots)
-        if len(held) == len(nodes):
-            await self._wait(transaction, rollout, WaitsFor.CEPH, until_ms=None, message=held[nodes[0].subject])
-        return [node for node in nodes if node.subject not in held][:slots]
+        wait_reasons = await reboots.hold_back(transaction, rollout, nodes, reboots_now=reboots_now, slots=slots)
+        if len(wait_reasons) == len(nodes):
+            await self._wait(transaction, rollout, WaitsFor.CEPH, until_ms=None, message=wait_reasons[nodes[0].subject])
+        return [node for node in nodes if node.subject not in wait_reasons][:slots]
 
     async def _wait(
         self,
@@ -397,6 +399,7 @@ class RolloutController:
         until_ms: int | None,
         message: str,
     ) -> None:
+        """Store what a running rollout waits for, unless that is stored already."""
         if (rollout.waits_for, rollout.waits_until_ms, rollout.message) != (waits_for, until_ms, message):
             await self._set_state(
                 transaction,

@@ -99,7 +99,7 @@ def add(client: ApiClient, build: Build, *, existing: Image | None, replace: boo
     is_same_location = (
         is_in_backup_storage(existing) if build.copy else existing["url"] == without_query(build.location)
     )
-    if is_same_location and build.source is None:
+    if is_same_location and build.source is None:  # there is no source to compare, so compare the file's hash
         return _publish(client, build, {}, only_sha256=existing["sha256"])
     # If every field of the source matches, including the published hash, the file need not be downloaded again.
     is_same_source = build.source and build.source.items() <= (existing.get("source") or {}).items()
@@ -122,17 +122,19 @@ def _warn_of_losses(before: Image, image: Image, build: Build) -> None:
         output.note(f"warning: {name} now boots by {image['firmware']}, and did by {before['firmware']}: {fix}")
 
 
-def _outgrown_plans(client: ApiClient, before: Image, *, disk_bytes: int | None) -> str:
+def _describe_outgrown_plans(client: ApiClient, before: Image, *, disk_bytes: int | None) -> str:
     """Return a sentence naming the plans whose disk fits the old build but not the new one. Empty: there are none."""
     if not (disk_bytes and before["disk_bytes"]) or disk_bytes <= before["disk_bytes"]:
         return ""
     plans = client.pages("/v1/plans")
     names = ", ".join(plan["name"] for plan in plans if before["disk_bytes"] <= plan["disk_bytes"] < disk_bytes)
-    return names and f"the new build needs a disk of {format_size(disk_bytes)}, and no longer fits the plans {names}"
+    if not names:
+        return ""
+    return f"the new build needs a disk of {format_size(disk_bytes)}, and no longer fits the plans {names}"
 
 
 def _warn_of_outgrown_plans(client: ApiClient, before: Image, image: Image) -> None:
-    if problem := _outgrown_plans(client, before, disk_bytes=image["disk_bytes"]):
+    if problem := _describe_outgrown_plans(client, before, disk_bytes=image["disk_bytes"]):
         output.note(f"warning: {image['name']}: {problem}: enlarge the disk with `plans set`, or those orders fail")
 
 
@@ -180,9 +182,10 @@ def _publish(
     only_sha256: str | None = None,
     refreshed: Image | None = None,
 ) -> Image:
-    """Read the file, copy it if wanted, and register it. `conditions` say which image it may replace.
+    """Read the file, copy it if wanted, and register it.
 
-    Two checks refuse a file before it is copied to backup storage:
+    `conditions` are the request's fields `replace` and `if_sha256`, which say which image it may replace.
+    `refreshed` is the old image in a refresh. Two checks refuse a file before it is copied to backup storage:
 
     - Its hash is not `only_sha256`, if that is given.
     - It is too large for a plan that the `refreshed` image fits. A refresh runs unattended, so the old build stays.
@@ -197,12 +200,12 @@ def _publish(
             raise refuse(Reason.BAD_REQUEST, "site agents download the ramdisk themselves: give --url and --no-copy")
         if only_sha256 not in (None, found.sha256):
             raise _name_taken(build.name, can_refresh=False)
-        if refreshed and (problem := _outgrown_plans(client, refreshed, disk_bytes=found.disk_bytes)):
+        if refreshed and (problem := _describe_outgrown_plans(client, refreshed, disk_bytes=found.disk_bytes)):
             fix = "enlarge the disk with `plans set`, or take the build with `images add --replace`"
             raise refuse(Reason.BAD_REQUEST, problem, fix=fix)
-        # `add --replace` uploads even a file that is already stored, to repair a damaged copy. A refresh, which is
-        # the only caller with `if_sha256`, does not.
-        even_if_stored = bool(conditions.get("replace")) and "if_sha256" not in conditions
+        is_refresh = "if_sha256" in conditions
+        # `add --replace` uploads even a file that is already stored, to repair a damaged copy.
+        even_if_stored = bool(conditions.get("replace")) and not is_refresh
         url = image_upload.upload(client, file, name=build.name, sha256=found.sha256, again=even_if_stored)
     return _register(client, build, found, {"url": url, **conditions})
 
@@ -231,7 +234,6 @@ def _read_for_hosts(build: Build, expected: ExpectedProperties) -> ImageFile:
 
 def _register(client: ApiClient, build: Build, file: ImageFile, extra_fields: Mapping[str, Any]) -> Image:
     """Create or replace the image in the API, and warn if it may not boot."""
-    # `only_firmware` is None if both BIOS and UEFI boot the file, or if that is not known.
     request = {
         "name": build.name,
         "sha256": file.sha256,
@@ -253,6 +255,13 @@ def _register(client: ApiClient, build: Build, file: ImageFile, extra_fields: Ma
             f"warning: this build of {build.name} was rolled back before, and is on sale again: "
             f"`better-compute images {undo}` undoes that"
         )
+    _report_firmware(build, file, image)
+    return image
+
+
+def _report_firmware(build: Build, file: ImageFile, image: Image) -> None:
+    """Warn if the image's firmware cannot boot the file, or explain why UEFI was chosen for a disk."""
+    # `only_firmware` is None if both BIOS and UEFI boot the file, or if that is not known.
     if file.format == "iso":
         if file.only_firmware not in (None, image["firmware"]):
             fix = f"add it again with --firmware {file.only_firmware} --replace"
@@ -265,7 +274,6 @@ def _register(client: ApiClient, build: Build, file: ImageFile, extra_fields: Ma
             f"warning: the disk of {build.name} has no {missing}, so its VMs may not boot: add it again with "
             f"--firmware {file.only_firmware} --replace"
         )
-    return image
 
 
 def _name_taken(name: str, *, can_refresh: bool) -> Refused:

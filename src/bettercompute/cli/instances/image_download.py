@@ -39,6 +39,7 @@ class PlainHttp(Enum):
     AS_GIVEN = auto()
     """If the URL says so, but not after a redirect from HTTPS."""
     ANYWHERE = auto()
+    """Also after a redirect from HTTPS. This is for a file whose hash is known."""
 
 
 def is_url(location: str) -> bool:
@@ -77,6 +78,7 @@ def open_url(
     """Yield the response at the end of the redirects. Raises `Refused` or `Unavailable`."""
     for _ in range(1 + REDIRECTS_MAX):
         parts = urlsplit(url)
+        # Only checksum files are fetched with `NEVER`.
         if plain_http is PlainHttp.NEVER and parts.scheme == "http" and not _is_this_computer(url):
             raise _refuse(
                 f"{parts.netloc} would send the checksum file by plain http, where anybody on the path can change it: "
@@ -93,7 +95,7 @@ def open_url(
                     raise _bad_status(url, response.status)
         except HttpError as error:
             raise build_download_error(error, url) from None
-        url = _redirected(url, location, plain_http)
+        url = _checked_redirect_target(url, location, plain_http)
     raise _refuse(f"the URL redirects more than {REDIRECTS_MAX} times, which hosts do not follow: give the final URL")
 
 
@@ -118,7 +120,7 @@ def _is_this_computer(url: str) -> bool:
     return is_this_machine(urlsplit(url).hostname or "")
 
 
-def _redirected(url: str, location: str, plain_http: PlainHttp) -> str:
+def _checked_redirect_target(url: str, location: str, plain_http: PlainHttp) -> str:
     origin = urlsplit(url)
     try:
         target = urljoin(url, location)

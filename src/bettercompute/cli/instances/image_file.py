@@ -81,7 +81,7 @@ def inspect_remote_image(url: str, expected: ExpectedProperties) -> ImageFile:
     scan = _Scan(expected, bytes_max=FILE_BYTES_MAX)
     with open_url(url, plain_http=PlainHttp.AS_GIVEN) as response:
         scan.consume(_body_chunks(response), label="reading", total_bytes=response.length)
-    return scan.result(_reader(scan.start))
+    return scan.result(_in_memory_reader(scan.start))
 
 
 def check_image_header(url: str, expected: ExpectedProperties, *, sha256: str) -> ImageFile | str:
@@ -94,7 +94,7 @@ def check_image_header(url: str, expected: ExpectedProperties, *, sha256: str) -
         return error.message
     if file_bytes is None and len(start) < _START_BYTES:  # the server has stated no size, but the whole file was read
         file_bytes = len(start)
-    return _describe(_reader(start), expected, file_bytes=file_bytes, sha256=sha256)
+    return _describe(_in_memory_reader(start), expected, file_bytes=file_bytes, sha256=sha256)
 
 
 @contextmanager
@@ -152,7 +152,7 @@ class _Scan:
                 self.start += chunk[: _START_BYTES - len(self.start)]
                 if max(self._file_bytes, total_bytes or 0) > self._bytes_max:
                     raise _refuse(f"the image is larger than {format_size(self._bytes_max)}, the limit: shrink it")
-                # Refuse a bad header early. A compressed file's header is checked when it is unpacked.
+                # Refuse a bad header before the rest is downloaded. A compressed file's is checked when it is unpacked.
                 if completes_header and not (self._may_be_compressed and unpacker_for(self.start)):
                     _check_header(self.start, self._expected, file_bytes=total_bytes)
                 for digest in self._digests.values():
@@ -172,15 +172,16 @@ class _Scan:
         return _describe(read_file, self._expected, file_bytes=self._file_bytes, sha256=sha256)
 
 
-def _reader(start: bytes) -> Read:
+def _in_memory_reader(start: bytes) -> Read:
     return lambda offset, length: start[offset : offset + length]
 
 
 def _describe(read_file: Read, expected: ExpectedProperties, *, file_bytes: int | None, sha256: str) -> ImageFile:
     header = _check_header(read_file(0, HEADER_BYTES), expected, file_bytes=file_bytes)
-    if isinstance(header, str):
-        firmware = iso_files.detect_required_firmware(read_file) if header == iso_files.FORMAT else None
-        return ImageFile(sha256=sha256, format=header, only_firmware=firmware)
+    if isinstance(header, str):  # an ISO file or the ramdisk, which hold no disk
+        format_name = header
+        firmware = iso_files.detect_required_firmware(read_file) if format_name == iso_files.FORMAT else None
+        return ImageFile(sha256=sha256, format=format_name, only_firmware=firmware)
     if header.format == "qcow2" and file_bytes is not None:
         check_qcow2_is_complete(read_file, file_bytes=file_bytes)
     return ImageFile(
@@ -195,7 +196,7 @@ def _describe(read_file: Read, expected: ExpectedProperties, *, file_bytes: int 
 def _check_header(start: bytes, expected: ExpectedProperties, *, file_bytes: int | None) -> Header | str:
     """Refuse a bad file. Return a disk image's header, or only the format's name for an ISO file or the ramdisk."""
     _check_no_web_page(start)
-    is_tar = start.startswith(b"ustar", 257)
+    is_tar = start.startswith(b"ustar", 257)  # tar's signature, at its offset
     if expected.format == _RAMDISK and not is_tar:
         raise _refuse("the file is no tar archive: serve what packaging/build-ramdisk has made, without compressing it")
     if is_tar and (expected.format or expected.name) == _RAMDISK:

@@ -76,11 +76,13 @@ class AddOptions:
         location = self.url or str(self.file or "")
         checksum_file, catalog_name = self.checksums, ""
         entry: CatalogEntry | None
-        if location:
-            # The user's own file may still get a title and other fields from the catalog entry of the same name.
+        if location:  # the user's own file, by --url or --file
+            # It may still get a title and other fields from the catalog entry of the same name.
             entry = catalog().get(name)
-        else:
-            entry = _require_catalog_entry(name).on_mirror(self.mirror) if self.mirror else _require_catalog_entry(name)
+        else:  # the catalog's file
+            entry = _require_catalog_entry(name)
+            if self.mirror:
+                entry = entry.on_mirror(self.mirror)
             location, checksum_file = entry.url, checksum_file or entry.checksums_url
             # With a catalog name, a refresh takes its URLs from the catalog. It must not if the user has chosen others.
             catalog_name = "" if self.mirror or self.checksums else name
@@ -119,14 +121,14 @@ class AddOptions:
     def _merged_catalog_fields(self, entry: CatalogEntry, existing: Image | None) -> dict[str, Any]:
         """Return the request fields from a catalog entry, with some values of the existing image taking precedence."""
         fields = _catalog_fields(entry)
-        # The existing title is kept. So is the default user, if the file does not come from the catalog.
-        kept_keys = ("title", "default_user") if self.url or self.file else ("title",)
+        is_own_file = bool(self.url or self.file)
+        kept_keys = ("title", "default_user") if is_own_file else ("title",)
         for key in kept_keys:
             if key in fields and existing and existing.get(key):
                 fields[key] = existing[key]
         # The existing CPU level is kept too, unless the catalog's own file needs a higher one.
         if existing and (level := existing.get("x86_level")):
-            fields["x86_level"] = level if self.url or self.file else max(level, entry.x86_level)
+            fields["x86_level"] = level if is_own_file else max(level, entry.x86_level)
         return fields
 
 

@@ -204,7 +204,7 @@ def rotate_keys(name: _Name, yes: Yes = False, api: Api = None, json: Json = Fal
             output.console.print(f"{found['name']}: has new keys, on {found['node_id']}")
         return not problem
 
-    rotated, _ = send_each(ids, rotate)
+    rotated, _ = send_each(ids, rotate)  # a VM whose request failed has no item in `rotated`
     if unchanged_count := len(ids) - sum(rotated):
         fix = "migrate each with `better-compute instances move`, or see docs/storage/keys.md"
         output.fail(f"the keys of {output.pluralize(unchanged_count, 'VM')} are unchanged: {fix}")
@@ -316,17 +316,20 @@ def _show(found: Mapping[str, Any], *, json: bool) -> None:
 
 
 def _facts(found: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the lines of `pools show` by label, from a pool as the API returns it. `pools list` uses some of them."""
+
     def remark(node: Mapping[str, Any]) -> str:
-        return " (fenced)" if node.get("fenced") else "" if node["connected"] else " (offline)"
+        if node.get("fenced"):
+            return " (fenced)"
+        return "" if node["connected"] else " (offline)"
 
     is_reached = bool(found["cluster_id"])  # it is null until an agent has reached Ceph
     fullness = found["fullness"]  # "unknown", "ok", "nearfull" or "full"
     wait_ms = found.get("failover_wait_ms")
-    # `problems` says why work is held up. `free_bytes` can still be sold, and `available_bytes` is free in Ceph.
-    stored = f"{format_size(found['used_bytes'])} used, {format_size(found['available_bytes'])} free"
+    ceph_usage = f"{format_size(found['used_bytes'])} used, {format_size(found['available_bytes'])} free"
     if not is_reached:
         state = "unreached"
-    elif found["problems"] and fullness == "ok":
+    elif found["problems"] and fullness == "ok":  # `problems` says why work is held up
         state = "waiting"
     else:
         state = fullness
@@ -340,7 +343,7 @@ def _facts(found: Mapping[str, Any]) -> dict[str, Any]:
         "disks": found["disks"],
         "deleted disks": format_size(found["deleted_bytes"]) if found["deleted_bytes"] else "",
         "for backups": format_size(found["backup_bytes"]) if found["backup_bytes"] else "",
-        "free": format_size(found["free_bytes"]),
+        "free": format_size(found["free_bytes"]),  # what can still be sold, whatever is free in Ceph
         "failover": "on" if found["failover"] else "off",
         "failover wait": format_duration(wait_ms) if found["failover"] and wait_ms else "",
         "cache": "writeback" if found.get("writeback") else "",
@@ -348,7 +351,7 @@ def _facts(found: Mapping[str, Any]) -> dict[str, Any]:
         "agents": "\n".join(member["node_id"] + remark(member) for member in found["agents"]),
         "hosts": "\n".join(f"{member['node_id']}  {member['address']}{remark(member)}" for member in found["hosts"]),
         "ceph pool": found["ceph_pool"],
-        "in ceph": stored if is_reached else "",
+        "in ceph": ceph_usage if is_reached else "",
         "ceph version": found["ceph_version"],
         "cluster": found["cluster_id"],
         "monitors": ", ".join(found["monitors"]),

@@ -53,7 +53,7 @@ def lost_address_warnings(vm: SourceVm, kept: Sequence[str], in_guest: Mapping[s
 
 
 def address_mismatch_refusals(kept: Sequence[str], in_guest: Mapping[str, Sequence[str]]) -> Iterator[str]:
-    """Yield a refusal for each sign that the guest would be offline with these addresses."""
+    """Yield a refusal if the guest uses addresses of an IP version and keeps none of them, so it would be offline."""
     kept_addresses = _usable(kept)
     # Compare IPv6 only if the instance keeps an IPv6 address, because many guests have an unused one from SLAAC.
     versions = sorted({4, *(address.version for address in kept_addresses)}) if kept_addresses else []
@@ -73,6 +73,7 @@ def _parse(text: str) -> _Address | None:
 
 
 def _usable(texts: Iterable[str]) -> list[_Address]:
+    """Parse addresses. Link-local and loopback addresses are left out, and so is text that is no address."""
     return [
         address
         for address in map(_parse, texts)

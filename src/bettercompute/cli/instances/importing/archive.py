@@ -43,7 +43,7 @@ class Archive:
         return f"the archive {self.folder.resolve()}"
 
     def reusable_name(self) -> str:
-        """Return no name: a platform may hand a VMID or a name to another VM, but only the operator reuses a folder."""
+        """Return no name, because no platform can pass this source's name on to another VM, as it can a VMID."""
         return ""
 
     def describe(self, choice: DiskChoice) -> SourceVm:
@@ -68,7 +68,7 @@ class Archive:
             *(f"the CD in {cd.key} is not in the archive" for cd in vm.cds if not cd.is_cloud_init),
             "shut the original VM down yourself before --finish: what it wrote after the backup is not imported",
         ]
-        # A drive with a `fault` is never opened, and the fault is reported as the reason.
+        # Only the cloud-init drive stays listed. Its `fault` keeps it from being opened, and is shown as the reason.
         cds = [replace(cd, fault="vzdump does not back it up") for cd in vm.cds if cd.is_cloud_init]
         # A new generation ID tells the guest that it was restored. Each run of the import derives the same ID.
         restored_id = vm.generation_id and str(uuid.uuid5(uuid.NAMESPACE_OID, vm.generation_id))

@@ -40,15 +40,15 @@ def import_list(file: str, defaults: ImportOptions, settings: ImportSettings, *,
     """Reserve all rows, and then copy one after the other. Return the exit code."""
     try:
         text, _ = read_list_file(file)
-        found = lists.read(text, defaults=defaults)
+        vm_list = lists.read(text, defaults=defaults)
     except (ValueError, Refused) as error:
         raise typer.BadParameter(f"--list {file}: {error}") from None
-    if found.ignored_columns:
-        output.note(lists.describe_ignored_columns(found.ignored_columns))
-    imports = [VmImport(row.choices, settings, line=row.line) for row in found.rows]
+    if vm_list.ignored_columns:
+        output.note(lists.describe_ignored_columns(vm_list.ignored_columns))
+    imports = [VmImport(row.choices, settings, line=row.line) for row in vm_list.rows]
     # Maps each UUID, name, MAC address, IP address and disk to the line that uses it, so that duplicates are refused.
     used_values: dict[str, str] = {}
-    for row, vm_import in zip(found.rows, imports, strict=True):
+    for row, vm_import in zip(vm_list.rows, imports, strict=True):
         for fault in row.faults:
             vm_import.refuse(fault)
         if not row.faults:
@@ -58,7 +58,8 @@ def import_list(file: str, defaults: ImportOptions, settings: ImportSettings, *,
         _notice_late_shutdowns(imports[:position])
         down_count = sum(earlier.is_down for earlier in imports[:position])
         # A VM that an earlier run has left down still gets its turn, because that can only bring it up.
-        if down_count >= _DOWN_MAX and vm_import.outcome.result == "reserved" and not vm_import.is_down:
+        could_go_down = vm_import.outcome.result == "reserved" and not vm_import.is_down
+        if down_count >= _DOWN_MAX and could_go_down:
             vm_import.refuse(
                 f"it was left alone, because {down_count} VMs before it are down: fix them, or give --back"
             )

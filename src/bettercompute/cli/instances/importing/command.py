@@ -19,8 +19,8 @@ _DEFAULT_WAIT_MS: Final = 600_000
 _FEATURES: Final = "addresses, disk-sharing, firewall, nics, vlan, passthrough, secure-boot, tpm or qemu-args"
 
 
-def _option(metavar: str, help_text: str, **more: Any) -> Any:
-    return typer.Option(metavar=metavar, help=help_text, **more)
+def _option(metavar: str, help_text: str, **typer_arguments: Any) -> Any:
+    return typer.Option(metavar=metavar, help=help_text, **typer_arguments)
 
 
 def import_vms(
@@ -167,6 +167,7 @@ def import_vms(
         raise typer.BadParameter("--back undoes an import: leave out --finish, --again and --dry-run")
     if list_file is not None and again:
         raise typer.BadParameter("--again is for one VM: give its source, and repeat the list afterwards")
+    # The options shared with `instances create`, by their names in the API. `or None` leaves out a flag not given.
     create_options = {
         "licences": options.parse_licences(licence),
         "pool": pool,

@@ -57,8 +57,10 @@ def data_bytes(source: SourceDisk, *, size_bytes: int) -> int:
     if not source.name.startswith("/"):
         return size_bytes
     paths = {path.resolve() for path in map(Path, {source.name, *source.other_files}) if path.exists()}
-    found = [_data_bytes_in(path) for path in paths]
-    return size_bytes if None in found else min(sum(filter(None, found)), size_bytes)
+    usages = [_data_bytes_in(path) for path in paths]
+    if None in usages:  # the usage of one file is unknown
+        return size_bytes
+    return min(sum(filter(None, usages)), size_bytes)
 
 
 def thin_volume_data_bytes(device: int) -> int | None:
@@ -79,12 +81,13 @@ def _thin_lvm_data_bytes(report: str, device: int) -> int | None:
     for major, minor, group, _name, _segment_type, pool, origin, size, percent in rows:
         if (int(major), int(minor)) != (os.major(device), os.minor(device)):
             continue
-        # Follow the chain of snapshot origins through the pool. A name that is left at its end is outside the pool.
-        remaining_origin = origin
-        while (group, pool, remaining_origin) in origins:
-            remaining_origin = origins.pop((group, pool, remaining_origin))
+        # A snapshot's origin may itself be a snapshot. Follow that chain until it ends (an empty name) or leaves the
+        # thin pool, which LVM calls an external origin.
+        external_origin = origin
+        while (group, pool, external_origin) in origins:
+            external_origin = origins.pop((group, pool, external_origin))
         share = (Fraction(percent) + Fraction("0.01")) / 100  # lvs rounds the percentage, so take its upper bound
-        if remaining_origin:  # `data_percent` does not count the data that is read from an external origin
+        if external_origin:  # `data_percent` does not count the data that is read from an external origin
             return None
         return math.ceil(int(size) * share)
     return None

@@ -54,7 +54,7 @@ class Libvirt:
             vm = replace(vm, warnings=[*vm.warnings, warning])
         variables = vm.uefi_variables
         # libvirt creates the NVRAM file at the first start, so a domain fresh from virt-v2v has none.
-        # A drive with a `fault`, such as an unsafe path, is not looked at: it stays, so that its fault is reported.
+        # If the file has a `fault`, such as an unsafe path, keep it without testing it, so that the fault is reported.
         if variables and not variables.fault and not Path(variables.volume).exists():
             vm = replace(vm, uefi_variables=None)
         return vm
@@ -78,13 +78,14 @@ class Libvirt:
         # One call reads all domains. It ends with this domain, because virsh reports only the last command's failure,
         # and another domain may be gone by now.
         commands = "; ".join(f"dumpxml {uuid}" for uuid in (*uuids, own_uuid))
-        *domains, _ = libvirt_domain.parse(f"<domains>{output_of('virsh', commands)}</domains>")
-        locations = [(disk, _known_location_of(disk)) for disk in disks]
+        *other_domains, _own_domain = libvirt_domain.parse(f"<domains>{output_of('virsh', commands)}</domains>")
+        locations = [(disk, _location_or_name_of(disk)) for disk in disks]
         users = []
-        for domain in domains:
-            name, is_active = f"the domain {domain.findtext('name')}", domain.get("id", "-1") != "-1"
+        for domain in other_domains:
+            name = f"the domain {domain.findtext('name')}"
+            is_active = domain.get("id", "-1") != "-1"  # only a started domain has an id
             for other in libvirt_domain.attached_disks(domain):
-                other_location = _known_location_of(other)
+                other_location = _location_or_name_of(other)
                 users += [
                     DiskUser(key=disk.key, name=name, may_write=is_active and not other.is_read_only)
                     for disk, location in locations
@@ -157,7 +158,7 @@ def _location_of(drive: Drive) -> str:
     return drive.volume
 
 
-def _known_location_of(drive: Drive) -> str:
+def _location_or_name_of(drive: Drive) -> str:
     """Return a drive's path, or its name if its pool is not active."""
     try:
         return _location_of(drive)

@@ -58,8 +58,12 @@ def read_kept_devices(
 ) -> messages.KeptDevices:
     """Return the devices that an instance keeps of a domain, or refuse them."""
     machine = attribute(domain, "os/type", "machine", "pc")
-    # Any other machine type is passed on as it is, and `kept_devices.check` refuses it.
-    chipset = "q35" if "q35" in machine else "pc" if machine.startswith("pc") else machine
+    if "q35" in machine:
+        chipset = "q35"
+    elif machine.startswith("pc"):
+        chipset = "pc"
+    else:
+        chipset = machine  # `kept_devices.check` refuses it below
     devices = messages.KeptDevices(chipset=chipset)
     devices.machine_version = _machine_version(machine)
     for bridge in domain.findall("devices/controller[@type='pci']"):
@@ -76,7 +80,7 @@ def read_nic(domain: Element, interface: Element) -> messages.KeptNic:
     """Return the model and the PCI address of a NIC."""
     model = attribute(interface, "model", "type", "rtl8139")
     return messages.KeptNic(
-        model="virtio" if model.startswith("virtio") else model.partition("-")[0],
+        model="virtio" if model.startswith("virtio") else model.partition("-")[0],  # e1000-82545em is an e1000
         address=_pci_path(domain, interface),
         acpi_index=_capped_number(interface, "acpi", "index"),
     )

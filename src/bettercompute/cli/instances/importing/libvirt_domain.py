@@ -55,20 +55,21 @@ def describe(domain: Element, choice: DiskChoice) -> SourceVm:
     interfaces = {f"net{index}": nic for index, nic in enumerate(_virtual_nics(domain))}
     roles = assign_nic_roles([_nic(key, nic) for key, nic in interfaces.items()], choice.nics)
     kept_nics = [interfaces[key] for key in roles.kept]
-    public_nic = kept_nics[0]
+    public_nic = kept_nics[0]  # the others join private networks
     private_nics = [
         joined.to_kept_nic(libvirt_devices.read_nic(domain, interfaces[joined.nic.key])) for joined in roles.joined
     ]
     drives = {attribute(disk, "target", "dev"): disk for disk in domain.findall("devices/disk")}
-    cds = [key for key, disk in drives.items() if disk.get("device") in ("cdrom", "floppy")]
-    all_disks, boot_order = [key for key in drives if key not in cds], _boot_order(drives)
-    disks = choice.ordered(all_disks, boot_order=boot_order)
+    cd_keys = [key for key, disk in drives.items() if disk.get("device") in ("cdrom", "floppy")]
+    all_disk_keys = [key for key in drives if key not in cd_keys]
+    boot_order = _boot_order(drives)
+    disk_keys = choice.ordered(all_disk_keys, boot_order=boot_order)  # without skipped disks, and the boot disk first
     firmware, unknown_loader = _choose_firmware(domain, stated=choice.firmware)
     is_uefi = firmware == "uefi"
     devices = libvirt_devices.read_kept_devices(
-        domain, nic=public_nic, disks=[drives[key] for key in disks], further_nics=private_nics
+        domain, nic=public_nic, disks=[drives[key] for key in disk_keys], further_nics=private_nics
     )
-    set_boot_order(devices, disks, boot_order=boot_order)
+    set_boot_order(devices, disk_keys, boot_order=boot_order)
     return SourceVm(
         name=domain.findtext("name", ""),
         hardware=Hardware(
@@ -76,12 +77,13 @@ def describe(domain: Element, choice: DiskChoice) -> SourceVm:
             mac_address=attribute(public_nic, "mac", "address").lower(),
             firmware=firmware,
             devices=devices,
-            disks=[_drive(key, drives[key]) for key in disks],
+            disks=[_drive(key, drives[key]) for key in disk_keys],
         ),
         vcpus=parse_number(attribute(domain, "vcpu", "current") or domain.findtext("vcpu", "1")),
         # libvirt always prints KiB.
         memory_bytes=parse_number(domain.findtext("memory", "")) << 10,
-        cds=[cd for key in cds if key not in choice.skipped and (cd := _drive(key, drives[key])).volume],
+        # An empty CD drive has no `volume`.
+        cds=[cd for key in cd_keys if key not in choice.skipped and (cd := _drive(key, drives[key])).volume],
         join=roles.join,
         unknown_loader=unknown_loader,
         uefi_variables=_uefi_variables(domain) if is_uefi and NVRAM not in choice.skipped else None,
@@ -97,10 +99,10 @@ def describe(domain: Element, choice: DiskChoice) -> SourceVm:
         generation_id=domain.findtext("genid", ""),
         is_nested=_is_nested(domain),
         timezone=_timezone(domain),
-        sector_size_settings=_sector_size_settings(domain, {key: drives[key] for key in disks}),
+        sector_size_settings=_sector_size_settings(domain, {key: drives[key] for key in disk_keys}),
         losses=_losses(domain, kept_nics, chipset=devices.chipset, lost_nics=roles.loss),
         warnings=[
-            *choice.skipped_boot_disk_warnings(all_disks, boot_order=boot_order),
+            *choice.skipped_boot_disk_warnings(all_disk_keys, boot_order=boot_order),
             *_warnings(domain, skipped=[drives[key] for key in drives if key in choice.skipped]),
         ],
     )
@@ -115,8 +117,8 @@ def _sector_size_settings(domain: Element, disks: Mapping[str, Element]) -> list
     """Return the settings that give these disks logical sectors of another size than 512 bytes."""
     keys = [key for key, disk in disks.items() if attribute(disk, "blockio", "logical_block_size", "512") != "512"]
     settings = [f"logical_block_size of {key}" for key in keys]
-    for_qemu = (element for element in domain.iter() if element.tag.startswith(_QEMU_NAMESPACE))
-    arguments = " ".join(f"{element.get('name', '')} {element.get('value', '')}" for element in for_qemu)
+    qemu_elements = (element for element in domain.iter() if element.tag.startswith(_QEMU_NAMESPACE))
+    arguments = " ".join(f"{element.get('name', '')} {element.get('value', '')}" for element in qemu_elements)
     if sector_sizes.is_set_by_arguments(arguments, skipped=()):
         settings.append("logical_block_size in its arguments for QEMU")
     return settings
@@ -194,6 +196,7 @@ def _uuid(domain: Element) -> str:
 
 
 def _drive(key: str, disk: Element) -> Drive:
+    """Return a disk or CD. Its `volume` is a name in a libvirt pool, a name on Ceph, or a path."""
     pool, path = attribute(disk, "source", "pool"), _path(disk)
     volume, fault = path, ""
     if disk.get("type") == "volume":
@@ -201,7 +204,7 @@ def _drive(key: str, disk: Element) -> Drive:
     elif attribute(disk, "source", "protocol") == "rbd":
         volume = _ceph_name(disk)
         fault = "" if volume else "its names on Ceph have unusual characters"
-    elif not path:
+    elif not path:  # other network storage, such as iSCSI, or an empty CD drive
         fault = f"its storage is of the type {shown(attribute(disk, 'source', 'protocol') or disk.get('type'))}"
         volume = attribute(disk, "source", "name")
     elif not _is_safe_path(path):

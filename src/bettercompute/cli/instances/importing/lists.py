@@ -56,7 +56,7 @@ def _identifier(cell: str) -> str:
 
 
 def _source(cell: str) -> str:
-    """Return the source in a cell. A bare number is a Proxmox VMID."""
+    """Return the source in a cell. A bare number is a Proxmox VMID, even with thousands separators, as in 1,001."""
     number = re.sub(r"\D", "", cell) if _THOUSANDS.fullmatch(cell) else _identifier(cell)
     return f"proxmox:{int(number)}" if re.fullmatch(r"\d{1,9}", number) else cell
 
@@ -84,7 +84,8 @@ def _os(cell: str) -> str:
     return cell.lower()
 
 
-# The columns for `ImportOptions.create_fields`: column -> (API field, parser of a cell).
+# The options shared with `instances create` (the customer's order), which go into `ImportOptions.create_fields`.
+# Each column maps to its API field and the parser of its cells.
 _ORDER: Final[Mapping[str, tuple[str, Callable[[str], Any]]]] = {
     "licence": ("licences", lambda cell: options.parse_licences(_words(cell))),
     "pool": ("pool", str),
@@ -131,7 +132,7 @@ _PLAIN: Final[Mapping[str, Callable[[str], Any]]] = {
 # The parser of a cell, for every option.
 _READERS: Final[Mapping[str, Callable[[str], Any]]] = {
     **_PLAIN,
-    **{name: reader for name, (_, reader) in _ORDER.items()},
+    **{name: parser for name, (_, parser) in _ORDER.items()},
     **dict.fromkeys(("keep_stopped", "no_check"), _flag),
     "public_nic": str,
     "firmware": parse_firmware,
@@ -184,7 +185,8 @@ def _fields_of(header: spreadsheets.Header) -> list[str]:
 
 
 def _check_header(fields: Sequence[str], ignored: Sequence[str]) -> None:
-    for name in _READERS.keys() - {"address"}:
+    """Refuse a repeated column, an option that cannot be a column, and an unknown title that looks like a typo."""
+    for name in _READERS.keys() - {"address"}:  # IPv4 and IPv6 may each have a column
         if fields.count(name) > 1:
             raise refuse_source(f"the header has the column {name} more than once", "keep one")
     for title in ignored:

@@ -94,12 +94,12 @@ def assign_nic_roles(nics: Sequence[Nic], choice: NicChoice) -> NicRoles:
         public = _nic_by_key(nics, choice.public, "--public-nic")
     else:
         public = _default_public_nic(unjoined, choice.addresses)
-    in_order = [joined[nic.key] for nic in nics if nic.key in joined]
+    private_nics = [joined[nic.key] for nic in nics if nic.key in joined]  # in the source's order, not the options'
     return NicRoles(
         public=public,
-        joined=in_order,
+        joined=private_nics,
         dropped=[nic for nic in unjoined if nic is not public],
-        join=[*(f"{private_nic.network}={private_nic.address}" for private_nic in in_order), *joins_without_nic],
+        join=[*(f"{private_nic.network}={private_nic.address}" for private_nic in private_nics), *joins_without_nic],
     )
 
 

@@ -55,7 +55,7 @@ def check_source_has_all_disks(review: Review, instance: Mapping[str, Any], fing
         problem = f"{' and '.join(additions)}, so the instance may be the only copy"
         raise refuse_source(problem, f"save what you need, {_DELETE_IT_YOURSELF}")
     samples = _sample_source(review)
-    missing = _without_match(fingerprints, samples) if fingerprints else _without_likely_match(instance, samples)
+    missing = _missing_by_fingerprint(fingerprints, samples) if fingerprints else _missing_by_size(instance, samples)
     if names := [f"volume {disk_id}" if disk_id else "boot disk" for disk_id in missing]:
         raise refuse_source(
             f"the original of the instance's {' and '.join(names)} is gone or has changed since the switch, "
@@ -79,8 +79,8 @@ def _additions(instance: Mapping[str, Any], fingerprints: Mapping[str, str]) -> 
             yield f"volume {disk_id} was added after the switch"
 
 
-def _without_match(fingerprints: Mapping[str, str], samples: Sequence[_Sample]) -> Iterator[str]:
-    """Yield the ids of the imported disks that the source no longer has. Each of its disks stands for only one."""
+def _missing_by_fingerprint(fingerprints: Mapping[str, str], samples: Sequence[_Sample]) -> Iterator[str]:
+    """Yield the ids of the imported disks that the source no longer has. Each source disk can match only once."""
     unused = [sample.fingerprint for sample in samples]
     for disk_id, fingerprint in fingerprints.items():
         if fingerprint in unused:
@@ -89,8 +89,8 @@ def _without_match(fingerprints: Mapping[str, str], samples: Sequence[_Sample]) 
             yield disk_id
 
 
-def _without_likely_match(instance: Mapping[str, Any], samples: Sequence[_Sample]) -> Iterator[str]:
-    """Do the same for a switch that has recorded no fingerprints, from the sizes of the volumes."""
+def _missing_by_size(instance: Mapping[str, Any], samples: Sequence[_Sample]) -> Iterator[str]:
+    """Yield the ids of the disks that the source seems to lack. This is for a switch that recorded no fingerprints."""
     # The boot disk's size says nothing, because a plan or `--disk` may have grown it.
     if not samples or samples[0].is_blank:
         yield _BOOT_DISK
@@ -127,8 +127,9 @@ async def _sample(disk: SourceDisk) -> _Sample:
             if not size_bytes:
                 raise refuse_unreadable_source(disk, "it is empty")
             step_bytes = max(size_bytes // _SAMPLES // _MIB, 1) * _MIB
-            spread = (Extent(at, min(_SAMPLE_BYTES, size_bytes - at)) for at in range(_MIB, size_bytes, step_bytes))
-            data = b"".join(await asyncio.to_thread(device.read, [Extent(0, min(_MIB, size_bytes)), *spread]))
+            first_mib = Extent(0, min(_MIB, size_bytes))
+            blocks = (Extent(at, min(_SAMPLE_BYTES, size_bytes - at)) for at in range(_MIB, size_bytes, step_bytes))
+            data = b"".join(await asyncio.to_thread(device.read, [first_mib, *blocks]))
     except OSError as error:
         raise refuse_unreadable_source(disk, error.strerror or str(error)) from None
     fingerprint = hashlib.sha256(size_bytes.to_bytes(8) + data).hexdigest()

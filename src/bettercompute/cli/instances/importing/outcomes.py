@@ -179,6 +179,7 @@ def _quantity(name: str, unit: str, show: Callable[[Any], str]) -> Column:
 
 
 def _cells(outcome: Outcome) -> list[object]:
+    """Return a row of the table, in the order of `columns` in `print_all`."""
     instance = outcome.instance or {}
     cloud_init = ("yes" if outcome.has_cloud_init_drive else "no") if instance else None
     return [
@@ -192,10 +193,11 @@ def _cells(outcome: Outcome) -> list[object]:
 
 def _print_way_back(outcome: Outcome) -> None:
     if outcome.way_back:
-        # If the last command is ours, the source is an archive, whose original VM we have no command to start.
-        by_hand = " # and then start the original VM" if outcome.way_back[-1].startswith("better-compute") else ""
+        # The source platform's commands (`qm`, `virsh`) come last. An archive has none, so its list ends with ours.
+        last_command = outcome.way_back[-1]
+        by_hand = " # and then start the original VM" if last_command.startswith("better-compute") else ""
         outcome.note(f"the way back: {' && '.join(outcome.way_back)}{by_hand}")
-        if outcome.way_back[-1].startswith("virsh"):
+        if last_command.startswith("virsh"):
             outcome.note("undefine its old domain before this host takes instances, or a migration to it will fail")
 
 

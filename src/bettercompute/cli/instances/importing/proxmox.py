@@ -90,13 +90,13 @@ class Proxmox:
         elif lock and not is_kept_off_by_import:
             reasons.append(f"it is locked ({lock}): wait for that task, or if none runs, run `qm unlock {self.vmid}`")
         # For a VM under HA, `qm shutdown` only queues a request, and the HA manager cuts the power after a timeout.
+        # So a running VM must not be managed by HA at all, and one that is off must not be restarted by it.
         safe_ha_states = ("ignored", "stopped", "disabled") if status == "stopped" else ("ignored",)
         if self._requested_ha_state() not in safe_ha_states:
             reasons.append(f"high availability would restart it: run `ha-manager remove vm:{self.vmid}`")
         # Proxmox applies pending changes as soon as the VM is off. Plain `qm config` shows them as if already made.
-        pending = proxmox_config.parse(output_of("qm", "config", self.vmid))
-        current, upcoming = (proxmox_config.describe(version, choice) for version in (config, pending))
-        if current.hardware != upcoming.hardware:
+        pending_config = proxmox_config.parse(output_of("qm", "config", self.vmid))
+        if proxmox_config.describe(config, choice).hardware != proxmox_config.describe(pending_config, choice).hardware:
             reasons.append(f"changes to its hardware are pending: revert those that `qm pending {self.vmid}` lists")
         return reasons
 

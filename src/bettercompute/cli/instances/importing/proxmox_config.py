@@ -91,20 +91,21 @@ def describe(config: Config, choice: DiskChoice, *, firewall: Firewall | None = 
     public_nic_key = roles.public.key
     model, mac_address = _model_and_mac(public_nic_key, properties(config[public_nic_key], default_key="model"))
     drives = {key: properties(config[key], default_key="file") for key in _device_keys(config, *_BUSES)}
-    cds = [key for key, parts in drives.items() if parts.get("media") == "cdrom" or _drive(key, parts).is_cloud_init]
-    all_disks, boot_order = [key for key in drives if key not in cds], _boot_order(config)
-    disks = choice.ordered(all_disks, boot_order=boot_order)
+    cd_keys = [key for key in drives if drives[key].get("media") == "cdrom" or _drive(key, drives[key]).is_cloud_init]
+    all_disk_keys = [key for key in drives if key not in cd_keys]
+    boot_order = _boot_order(config)
+    disk_keys = choice.ordered(all_disk_keys, boot_order=boot_order)  # without skipped disks, and the boot disk first
     is_uefi = config.get("bios") == "ovmf"
     efi_disk = properties(config.get("efidisk0", ""), default_key="file") if is_uefi else {}
     # Ignore the EFI disk's `size`. vzdump backs up only the part that the firmware uses, which would look truncated.
     uefi_variables = _drive("efidisk0", efi_disk | {"size": ""})
     ip_config = _ip_config(config, public_nic_key)
-    devices = _devices(config, roles, nic_model=model, disks={key: drives[key] for key in disks})
-    set_boot_order(devices, disks, boot_order=boot_order)
+    devices = _devices(config, roles, nic_model=model, disks={key: drives[key] for key in disk_keys})
+    set_boot_order(devices, disk_keys, boot_order=boot_order)
     has_secure_boot = is_on(efi_disk.get("pre-enrolled-keys"))
     losses = _losses(config, roles, firewall=firewall, loses_secure_boot=has_secure_boot and devices.chipset != "q35")
     cores = _number("sockets", config.get("sockets", "1")) * _number("cores", config.get("cores", "1"))
-    memory = properties(config.get("memory", ""), default_key="current").get("current", "512")
+    memory_mib = properties(config.get("memory", ""), default_key="current").get("current", "512")
     agent = properties(config.get("agent", ""), default_key="enabled")
     return SourceVm(
         name=config.get("name", ""),
@@ -113,17 +114,17 @@ def describe(config: Config, choice: DiskChoice, *, firewall: Firewall | None = 
             mac_address=mac_address,
             firmware="uefi" if is_uefi else "bios",
             devices=devices,
-            disks=[_drive(key, drives[key]) for key in disks],
+            disks=[_drive(key, drives[key]) for key in disk_keys],
         ),
         vcpus=_number("vcpus", config["vcpus"]) if "vcpus" in config else cores,
         uses_dhcp=ip_config.get("ip") == "dhcp",
         # An explicit `onboot: 0` is how a billing system suspends a VM.
         is_held_off="onboot" in config and not is_on(config["onboot"]),
-        memory_bytes=_number("memory", memory) << 20,
+        memory_bytes=_number("memory", memory_mib) << 20,
         # `none` is an empty drive, and `cdrom` the host's own drive.
         cds=[
             drive
-            for key in cds
+            for key in cd_keys
             if key not in choice.skipped and (drive := _drive(key, drives[key])).volume not in ("", "none", "cdrom")
         ],
         join=roles.join,
@@ -134,7 +135,7 @@ def describe(config: Config, choice: DiskChoice, *, firewall: Firewall | None = 
         has_agent=is_on(agent.get("enabled")),
         allows_freeze=_allows_freeze(agent),
         cpu_model=properties(config.get("cpu", ""), default_key="cputype").get("cputype", "kvm64"),
-        ipv6_gateway="".join(_static_addresses(ip_config, "gw6")),
+        ipv6_gateway="".join(_static_addresses(ip_config, "gw6")),  # the list has at most one address
         secure_boot=has_secure_boot and devices.chipset == "q35",
         supports_secure_boot=_supports_secure_boot(efi_disk, chipset=devices.chipset),
         is_windows=_is_windows(config),
@@ -144,7 +145,7 @@ def describe(config: Config, choice: DiskChoice, *, firewall: Firewall | None = 
         sector_size_settings=_sector_size_settings(config, choice),
         losses=losses,
         warnings=[
-            *choice.skipped_boot_disk_warnings(all_disks, boot_order=boot_order),
+            *choice.skipped_boot_disk_warnings(all_disk_keys, boot_order=boot_order),
             *proxmox_settings.lost_setting_warnings(config, left_out=[*choice.skipped, *_passed_through(config)]),
         ],
     )
@@ -279,11 +280,14 @@ def _model_and_mac(key: str, nic: Mapping[str, str]) -> tuple[str, str]:
 
 def _chipset(config: Config) -> str:
     machine = properties(config.get("machine", ""), default_key="type").get("type", "pc")
-    return "q35" if "q35" in machine else "pc" if machine.startswith("pc") else machine
+    if "q35" in machine:
+        return "q35"
+    return "pc" if machine.startswith("pc") else machine  # `kept_devices.check` refuses any other machine type
 
 
 def _machine_version(config: Config) -> str:
     """Return the version of the QEMU machine type. Empty: Proxmox gives it the newest at each start."""
+    # An unknown version is `()`, which compares as older than any other.
     created = _version(properties(config.get("meta", "")).get("creation-qemu", ""))
     version = _version(properties(config.get("machine", ""), default_key="type").get("type", ""))
     if not version and _is_windows(config):

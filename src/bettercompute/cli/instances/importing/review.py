@@ -89,7 +89,8 @@ class Review:
             seed = self._seed()
         self.has_seed = seed is not None
         self._choose_addresses(seed or {})
-        uefi_variables, timezone = self._checked_uefi_variables(), self._timezone()
+        uefi_variables = self._checked_uefi_variables()
+        timezone = self._timezone()
         secure_boot = self._keeps_secure_boot(uefi_variables)
         is_boot_disk_readable = sizes[0] > 0
         if not is_boot_disk_readable:
@@ -141,17 +142,18 @@ class Review:
         """
         if record.shutdown_at_ms is not None or not self.source.is_off():
             return False
-        # An explicit option decides. But if the import's shutdown has timed out and the guest is off now, it has only
-        # obeyed late. That VM was in service, so `--keep-stopped` does not apply to it.
+        # An explicit option decides, except in one case: the import's shutdown timed out, and the guest has shut down
+        # since. That VM was in service, so `--keep-stopped` does not apply to it.
         is_option_ignored = self.choices.keep_stopped and record.shutdown_timed_out
         if self.choices.keep_stopped is not None and not is_option_ignored:
             return self.choices.keep_stopped
         # An interrupted cutover keeps its earlier decision.
         if record.is_switching:
             return record.stays_stopped
-        # `is_held_off`: its autostart is explicitly off, which suggests a suspended VM. It does not if the import
-        # turned the autostart off, or if the VM was seen running with that setting.
-        return self.vm.is_held_off and not (record.had_autostart or record.ran_without_autostart)
+        # By default a suspended VM stays stopped. The sign of a suspension is that autostart is explicitly off
+        # (`is_held_off`), unless the import itself turned it off, or the VM was seen running with that setting.
+        was_in_service = record.had_autostart or record.ran_without_autostart
+        return self.vm.is_held_off and not was_in_service
 
     @contextlib.contextmanager
     def opened(self, drive: Drive) -> Iterator[SourceDisk]:
@@ -263,10 +265,10 @@ class Review:
         if self.choices.dhcp is not None:
             return self.choices.dhcp
         # Without addresses to keep, the instance gets new ones.
-        has_ipv4 = not self.addresses or any(":" not in address for address in self.addresses)
-        is_static = any(":" not in address for address in self.vm.addresses)
+        gets_ipv4 = not self.addresses or any(":" not in address for address in self.addresses)
+        has_static_ipv4 = any(":" not in address for address in self.vm.addresses)
         # If in doubt, offer DHCP: it does no harm to a guest that turns out to have a static address.
-        return has_ipv4 and not is_static
+        return gets_ipv4 and not has_static_ipv4
 
     def _fields_from_source(self) -> list[str]:
         """Return the request's fields that no option has set. For these, the API keeps an earlier request's values."""
@@ -282,6 +284,7 @@ class Review:
         return [name for name, value in options.items() if value is None]
 
     def _choose_addresses(self, seed: Mapping[str, bytes]) -> None:
+        """Set `addresses`, and compare them with those that the cloud-init drive and the guest agent report."""
         vm, choices = self.vm, self.choices
         self.addresses = list(choices.address) or addresses.default_kept_addresses(vm)
         if (on_drive := seed_addresses.find_static_addresses(seed, vm.hardware.mac_address)) is None:
@@ -297,6 +300,7 @@ class Review:
             self.refusals += addresses.address_mismatch_refusals(self.addresses, in_guest)
 
     def _measure(self, drive: Drive) -> None:
+        """Fill in a disk's `disk_bytes` and `copy_bytes`, or refuse a disk that an instance cannot have."""
         with self.opened(drive) as disk:
             size_bytes = asyncio.run(size_of_source(disk))
             if drive.key not in self.copy_bytes:

@@ -21,12 +21,12 @@ def find_static_addresses(files: Mapping[str, bytes], mac_address: str) -> list[
     try:
         nics = list(_nics(files))
         # A NIC without a MAC address counts as the wanted one only if it is the only NIC.
-        wanted = {mac_address, ""} if len(nics) == 1 else {mac_address}
-        matching = [texts for mac, texts in nics if mac.lower() in wanted]
+        wanted_macs = {mac_address, ""} if len(nics) == 1 else {mac_address}
+        matching = [addresses for mac, addresses in nics if mac.lower() in wanted_macs]
         if nics and not matching:
             return None
-        return [text.partition("/")[0] for texts in matching for text in texts]
-    except ValueError, TypeError, AttributeError, LookupError, RecursionError:
+        return [address.partition("/")[0] for addresses in matching for address in addresses]
+    except ValueError, TypeError, AttributeError, LookupError, RecursionError:  # the parsers assume a valid structure
         return None
 
 

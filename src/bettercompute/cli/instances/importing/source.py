@@ -180,7 +180,7 @@ class DiskChoice:
 def set_boot_order(devices: messages.KeptDevices, keys: Sequence[str], *, boot_order: Sequence[str]) -> None:
     """Put the further disks behind the boot disk in the source's boot order. `keys` are those of `devices.disks`."""
     further_keys = dict.fromkeys(key for key in boot_order if key in keys[1:])
-    for place, key in enumerate(further_keys, 2):
+    for place, key in enumerate(further_keys, start=2):  # the boot disk has place 1
         devices.disks[keys.index(key)].boot_order = place
 
 
@@ -192,10 +192,10 @@ class Source(Protocol):
     """
 
     def identity(self) -> str:
-        """Return what tells it from other VMs with its UUID on this host. Records store it, and messages show it."""
+        """Return a text that distinguishes it from a copy with the same UUID. Records store it, messages show it."""
 
     def reusable_name(self) -> str:
-        """Return its name, such as `proxmox:101`, if a new VM may get that name once this one is gone. Empty: no."""
+        """Return its name, such as `proxmox:101`. Empty: the platform never gives this name to a later VM."""
 
     def describe(self, choice: DiskChoice) -> SourceVm:
         """Return the configuration that it runs with."""
@@ -238,8 +238,9 @@ def format_lost_settings(names: Iterable[str], consequences: Mapping[str, str]) 
     """
     groups: dict[str, list[str]] = {}
     for name in sorted(set(names)):
-        fitting = (sentence for pattern, sentence in consequences.items() if re.fullmatch(pattern, name))
-        groups.setdefault(next(fitting, "these settings are not kept: {}"), []).append(name)
+        matching = (sentence for pattern, sentence in consequences.items() if re.fullmatch(pattern, name))
+        consequence = next(matching, "these settings are not kept: {}")
+        groups.setdefault(consequence, []).append(name)
     return [sentence.format(join_printable(group)) for sentence, group in groups.items()]
 
 

@@ -69,7 +69,7 @@ class ImportSettings:
     finish: bool = False
     back: bool = False
     again: bool = False
-    """Import a VM even if it was switched over before, and that instance was deleted, or if it may be a twin."""
+    """Import a VM whose earlier instance was deleted after a switch, or continue an import begun from another copy."""
     wait_ms: int
     why: str = ""
 
@@ -92,6 +92,7 @@ class VmImport:
         self._is_in_list = line is not None
         self._uuid = ""
         self._may_shut_down_late = False
+        """The shutdown has timed out, but the guest may still complete it."""
         self._copy_bytes: dict[str, int] = {}
         """The estimated size of each disk's copy. Only the reservation needs these, so later reviews reuse them."""
 
@@ -137,7 +138,8 @@ class VmImport:
             return
         with self._recording_errors():
             if parse_source(self._choices.source).is_off():
-                self._may_shut_down_late, self.is_down = False, True
+                self._may_shut_down_late = False
+                self.is_down = True
                 self.refuse("it has shut down after the timeout, and is down: repeat the command, or give --back")
                 with records.lock_record(self._uuid) as record:
                     self._record_switch(record, is_under_way=True)
@@ -165,8 +167,8 @@ class VmImport:
         """Record at once whose instance it is, because a row of a list may wait hours for its first pass."""
         with records.lock_record(self._uuid) as record:
             is_recorded = record.instance_id == instance["instance_id"]
-            # Leave the record of a finished import as it is. Do not bind one to a source that runs beside its finished
-            # instance either: `_verify_start` refuses that source.
+            # For a finished import, write the record only if it is missing or names another instance, and the source
+            # is off. A source that runs beside its finished instance is refused later, by `_verify_start`.
             if _is_complete(instance) and (is_recorded or not review.source.is_off()):
                 return
             _bind_record(record, review, instance)
@@ -180,7 +182,7 @@ class VmImport:
         source = parse_source(self._choices.source)
         self._uuid = source.describe(self._choices.disk_choice).hardware.uuid
         record = records.read(self._uuid)
-        is_left_down = record.is_left_down(source)
+        is_left_down = record.is_left_down(source)  # its switch is unfinished, or it shut down after the timeout
         instance = None
         if is_left_down or (record.instance_id and not self._is_in_list):
             instance = self._fetch_own_instance(record)
@@ -256,10 +258,7 @@ class VmImport:
         review.examine_sharing(shared_disks.claim_in_list(vm.hardware.disks, taken, line=f"line {self.outcome.line}"))
         if not record.instance_id:
             self._report_reused_name(review)
-        for unique in _unique_values(request or {}):
-            if unique in taken:
-                review.refusals.append(f"{taken[unique]} has the same {unique}: each VM needs its own")
-            taken.setdefault(unique, f"line {self.outcome.line}")
+        self._claim_unique_values(review, request or {}, taken)
         if settings.finish or settings.dry_run:
             review.examine_shutdown(record, is_due=settings.finish)
         instance = None
@@ -284,6 +283,13 @@ class VmImport:
         else:
             self.outcome.result = "ready" if settings.dry_run else "reserved"
         return review, instance
+
+    def _claim_unique_values(self, review: Review, request: Mapping[str, Any], taken: dict[str, str]) -> None:
+        """Add this VM's UUID, name and addresses to `taken`, and refuse those that an earlier row of the list has."""
+        for unique in _unique_values(request):
+            if unique in taken:
+                review.refusals.append(f"{taken[unique]} has the same {unique}: each VM needs its own")
+            taken.setdefault(unique, f"line {self.outcome.line}")
 
     def _report_reused_name(self, review: Review) -> None:
         """Keep a list's row, with its owner, from applying to a new VM that has got the name of a destroyed one."""
@@ -459,7 +465,7 @@ class VmImport:
         if not source.is_off():
             self.outcome.note("shutting it down")
         record.stays_stopped = review.stays_stopped(record)
-        record.came_protected = instance["protected"]  # a rollback may lift only a protection that it has now
+        record.came_protected = instance["protected"]  # a rollback lifts this protection, but none that is added later
         record.switch_began_at_ms = system_world().clock.now_ms()
         record.disk_fingerprints = {}
         record.kept_addresses = [] if record.has_new_addresses else way_back.list_addresses(instance)
@@ -541,7 +547,7 @@ class VmImport:
         """Wait for the instance to start and for its guest to answer, and then record the switch as finished."""
         name = instance["name"]
         awaits_guest = record.is_switching and not record.stays_stopped and not self._choices.no_check
-        # In any other case a stopped instance is fine, as when a finished import is repeated after a later stop.
+        # Unless it is starting or awaited, the instance may be stopped: a finished import can be repeated at any time.
         must_run = instance["state"] == "starting" or awaits_guest
         if not review.source.is_off():
             problem = f"it is running, although it was imported as {name}, which is {instance['state']}"
@@ -552,7 +558,8 @@ class VmImport:
         self._record_rollback_commands(review, instance, record)
         [instance] = wait_for_each(self._client, [dict(instance)], wait_ms=self._settings.wait_ms)
         self.outcome.instance = instance
-        if instance["state"] not in (("running",) if must_run else SETTLED):
+        acceptable_states = ("running",) if must_run else SETTLED
+        if instance["state"] not in acceptable_states:
             self.exit_code = output.EXIT_FAILED
             state = ": ".join(filter(None, (instance["state"], views.describe_reason(instance))))
             self.refuse(
@@ -602,7 +609,7 @@ def _bind_record(record: ImportRecord, review: Review, instance: Instance) -> No
         # The source is running, so any earlier import was rolled back. Forget that it had turned the autostart off.
         record.had_autostart = False
     if not source.is_off():
-        # `is_held_off`: its autostart is explicitly off. Since it runs, that does not mean it is suspended.
+        # If it runs although its autostart is explicitly off (`is_held_off`), that setting is no sign of a suspension.
         record.ran_without_autostart = review.vm.is_held_off
         record.shutdown_timed_out = False
     if is_new_instance:

@@ -51,22 +51,22 @@ def check_no_successor(client: ApiClient, vm: SourceVm, record: ImportRecord, in
     That may be the same VM, from a backup or by another import, or one that has since been given a freed address.
     """
     is_deleted = instance["state"] == "deleted"
-    own = list_addresses(instance)
-    mac_addresses = {vm.hardware.mac_address, instance["mac_address"]} if is_deleted else set()
+    instance_ips = list_addresses(instance)
     # An older record lacks the addresses, but a deleted instance still shows its last ones.
-    kept = record.kept_addresses or ([] if record.has_new_addresses else own)
-    # The source's addresses that the instance no longer holds, so that another may have got them.
-    released = set(kept) if is_deleted else set(kept).difference(own)
-    if not (mac_addresses or released):
+    source_ips = record.kept_addresses or ([] if record.has_new_addresses else instance_ips)
+    # Another instance can have got only the addresses that this instance no longer holds.
+    released_macs = {vm.hardware.mac_address, instance["mac_address"]} if is_deleted else set()
+    released_ips = set(source_ips) if is_deleted else set(source_ips).difference(instance_ips)
+    if not (released_macs or released_ips):
         return
     for other in client.pages("/v1/instances"):
-        if other["state"] == "importing":
+        if other["state"] == "importing":  # it has never run
             continue
-        if other["mac_address"] in mac_addresses:
+        if other["mac_address"] in released_macs:
             problem = f"its instance is deleted, but instance {other['name']} has its MAC address, so both would run"
             raise refuse_source(problem, "if you do want the old VM, first delete that instance")
         # The addresses of private networks repeat among customers.
-        if not other.get("private_only") and (taken := released.intersection(list_addresses(other))):
+        if not other.get("private_only") and (taken := released_ips.intersection(list_addresses(other))):
             raise refuse_source(
                 f"instance {other['name']} has its IP address {' and '.join(sorted(taken))}, so both would answer",
                 "first take the address from that instance, with `instances change-address` or `addresses unassign`",

@@ -118,6 +118,7 @@ class ImageDisks:
                 await asyncio.to_thread(move, file, target)
 
     async def _from_unpacked(self, source: Path, new: _NewDisk) -> None:
+        """Clone or copy an unpacked image. If the host has no space for that, use the cached file itself."""
         try:
             async with self._making(new, write_bytes=source.stat().st_size) as file:  # noqa: ASYNC240 - it is quick
                 if not await asyncio.to_thread(reflinks.clone, source, file):
@@ -164,7 +165,7 @@ async def check_image_and_get_format(source: Path, stated_format: str, disk_byte
 
 
 def _is_uncompressed_qcow2(source: Path, header: Header, content_bytes: int) -> bool:
-    """Return whether a file is qcow2, and about as long as its content."""
+    """Return whether a file is qcow2, and its content is no larger than the file plus a margin for qcow2's tables."""
     return header.format == "qcow2" and content_bytes <= file_bytes_max(source.stat().st_size)
 
 
@@ -173,7 +174,7 @@ def _format_of(cached: Path, image: messages.InstanceImage) -> str:
 
 
 async def _plan(source: Path, stated_format: str, disk: Path, disk_bytes: int | None) -> tuple[Header, _NewDisk]:
-    """Check that QEMU may open a file, and that it fits the disk."""
+    """Check that QEMU may open a file and that it fits the disk. Return its header, and the disk to make of it."""
     bytes_max = _RESCUE_IMAGE_BYTES_MAX if disk_bytes is None else disk_bytes
     header = await asyncio.to_thread(checked_header, source, stated_format, bytes_max)
     size_bytes = header.disk_bytes + _RESCUE_SPARE_BYTES if disk_bytes is None else disk_bytes

@@ -71,6 +71,7 @@ class ImageCache:
         self._make_room = make_room
         self._clock = clock
         self._uses: dict[str, _Use] = {}
+        """The images in use, by their SHA-256 in hex, which is the stem of their files' names."""
 
     @contextlib.asynccontextmanager
     async def use(
@@ -96,7 +97,8 @@ class ImageCache:
                 if not (unpacked.exists() or path.exists()):
                     await self._download_once(image, path, use, file_bytes_max, secret, make_room or self._make_room)
             yield self._mark_used(unpacked if unpacked.exists() else path)
-            if use.count == 1 and unpacked.exists() and path.exists():  # others may still read the download
+            # The unpacked file replaces the download. Only the last user removes it, because others may still read it.
+            if use.count == 1 and unpacked.exists() and path.exists():
                 await asyncio.to_thread(path.unlink, missing_ok=True)
         finally:
             use.count -= 1
@@ -159,6 +161,7 @@ class ImageCache:
         secret: Secret | None,
         make_room: Callable[[int], Awaitable[None]],
     ) -> None:
+        """Download an image, or raise the failure that a concurrent user has just had with the same URL."""
         if image.url in use.failures:
             raise use.failures[image.url]
         await asyncio.to_thread(make_folder, self._folder, 0o700)

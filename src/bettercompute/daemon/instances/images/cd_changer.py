@@ -56,7 +56,7 @@ class CdChanger:
 
     def spec_with_available_isos(self, spec: messages.InstanceSpec) -> messages.InstanceSpec:
         """Return a copy of the spec in which drives are empty if the host lacks their ISO files."""
-        bootable = changed(spec)  # without values, a plain copy
+        bootable = changed(spec)  # `changed` with no changes returns a copy
         for drive in bootable.cd_drives:
             if drive.HasField("iso") and not self._drives.isos.has(self._id, drive.iso):
                 drive.ClearField("iso")
@@ -81,6 +81,7 @@ class CdChanger:
             # Start all downloads before `_poll_download` can raise the failure of one.
             self._ensure_download(iso)
         arrived = [self._poll_download(iso) for iso in missing]
+        # `awaits_iso` keeps `rules` from repeating this step until a download ends. If one already has, repeat it now.
         situation.awaits_iso = bool(missing) and not any(arrived)
 
     async def release(self, spec: messages.InstanceSpec) -> None:
@@ -91,8 +92,8 @@ class CdChanger:
     async def cancel_downloads(self, *, except_for: messages.InstanceSpec | None = None) -> None:
         """Cancel the downloads that the spec `except_for` does not need, and forget the failed ones."""
         wanted = set() if except_for is None else set(map(_key, cd_drives.media(except_for)))
-        ended = [key for key, task in self._downloads.items() if key not in wanted or task.done()]
-        await cancel_all(*map(self._downloads.pop, ended))
+        unwanted_or_done = [key for key, task in self._downloads.items() if key not in wanted or task.done()]
+        await cancel_all(*map(self._downloads.pop, unwanted_or_done))
 
     def _poll_download(self, iso: messages.InstanceImage) -> bool:
         """Return whether the host has an ISO file. A failed download raises once, and can then be started again."""

@@ -38,7 +38,7 @@ __all__ = ["download", "wrong_hash"]
 _DOWNLOAD_TIMEOUT_S = 2 * 3600
 # A backup's download may take as long as its upload may.
 _BACKUP_TIMEOUT_S = 6 * 3600
-# How long a broken download is resumed without getting a new byte. The server can restart in this time.
+# How long a broken download is retried while no new byte arrives. This is enough for the server to restart.
 _PATIENCE_S = 180.0
 _RETRY_S = 2.0
 _PIECE_BYTES = 1 << 20
@@ -147,6 +147,7 @@ class _HttpDownload:
         return failure
 
     async def _receive(self, response: httpx.Response) -> None:
+        """Append the body's new bytes to the file. Status 200 repeats the file from its start, and 206 resumes it."""
         received_bytes = self._progress.offset
         announced_bytes = int(response.headers.get("content-length", 0))
         if response.status_code == 206:
@@ -163,7 +164,9 @@ class _HttpDownload:
             if max(received_bytes, announced_bytes) > self.bytes_max:
                 raise _too_large(self.bytes_max)
             if received_bytes > self._reserved_bytes:
-                wanted_bytes = max(announced_bytes - self._reserved_bytes, 0) or _STEP_BYTES
+                # Reserve the rest of the file at once if its size is known.
+                unreserved_bytes = announced_bytes - self._reserved_bytes
+                wanted_bytes = unreserved_bytes if unreserved_bytes > 0 else _STEP_BYTES
                 await self.make_room(wanted_bytes)
                 self._reserved_bytes += wanted_bytes
             await asyncio.to_thread(store, chunk)

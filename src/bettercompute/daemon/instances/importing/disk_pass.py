@@ -89,8 +89,8 @@ class DiskPass:
         self._is_last_pass = is_last
         self._key = key
         self._on_stored = on_stored
-        # The numbers of the first block whose hash is not sent yet, and of the first that the CLI has not answered.
-        self._offered = self._answered = first_block
+        self._offered = first_block  # the first block whose hash is not sent yet
+        self._answered = first_block  # the first block that the CLI has not answered yet
         self._has_answer = asyncio.Event()
         self._answers: asyncio.Queue[tuple[range, Same | Zeros | Block]] = asyncio.Queue(BATCH_BLOCKS)
         self._unflushed: asyncio.Queue[_Written] = asyncio.Queue(1)
@@ -110,6 +110,7 @@ class DiskPass:
                 while end > self._answered + WINDOW_BLOCKS:
                     await wait_for_event(self._has_answer, timeout_s=None)
                 self._offered = end
+                # A run is either one block with data, or consecutive blocks of zeros.
                 offers: list[Hash | Zeros] = [
                     Hash(digests[run.blocks.start]) if run.data else Zeros(len(run.blocks)) for run in batch
                 ]
@@ -136,7 +137,7 @@ class DiskPass:
         written, flush_at = _Written(), clock() + _FLUSH_S
         while True:
             answers = [await self._answers.get()]
-            answers += [self._answers.get_nowait() for _ in range(self._answers.qsize())]
+            answers += [self._answers.get_nowait() for _ in range(self._answers.qsize())]  # write them in one batch
             changes: list[Change] = []
             for blocks, answer in answers:
                 written.end = blocks.stop
@@ -168,13 +169,15 @@ class DiskPass:
             await self._line.send(disk_frames.encode(Stored(end)))
 
     async def _verify(self, written: _Written) -> None:
+        """Read the changed blocks back, and fail if their hashes are not those that the CLI has sent."""
         found: dict[int, bytes] = {}
         async with contextlib.aclosing(self._disk.scan(_joined(written.changed))) as batches:
             async for batch in batches:
                 found |= await self._disk.digests(batch, key=self._key)
         # The symmetric difference has the (block number, hash) pairs that are on only one side.
         if wrong := found.items() ^ written.digests.items():
-            problem = f"the host reads other data at MiB {min(wrong)[0]} of the disk than the source has"
+            first_wrong_block = min(wrong)[0]  # a block has 1 MiB
+            problem = f"the host reads other data at MiB {first_wrong_block} of the disk than the source has"
             raise InstanceFailed("disk-differs", f"{problem}: try again, and if it recurs, test the host's storage")
 
 
