@@ -202,9 +202,7 @@ async def _read_sets(context: ApiContext, queries: Queries) -> ApproversShape:
     return ApproversShape(
         trust_domain=domain,
         current=None if current is None else _shape(current, signatures_missing=0),
-        proposed=None
-        if proposed is None
-        else _shape(proposed, signatures_missing=_missing_signatures(proposed, current, domain)),
+        proposed=None if proposed is None else _proposal_shape(proposed, current, domain),
         replaced=[
             _shape(stored_set, signatures_missing=0)
             for stored_set in sets
@@ -213,12 +211,14 @@ async def _read_sets(context: ApiContext, queries: Queries) -> ApproversShape:
     )
 
 
-def _missing_signatures(proposed: StoredSet, current: StoredSet | None, trust_domain: str) -> int:
+def _proposal_shape(proposed: StoredSet, current: StoredSet | None, trust_domain: str) -> SetShape:
+    """Return a proposed set, with the number of signatures that it still needs from the current approvers."""
     if current is None:
-        return 0
+        return _shape(proposed, signatures_missing=0)
     signatures = [messages.Signature.FromString(signature) for signature in proposed.signatures]
     signing_input = proposed.approvers.signing_input(trust_domain=trust_domain)
-    return current.approvers.threshold - quorum.approvers_who_signed(current.approvers, signatures, signing_input)
+    signer_count = quorum.approvers_who_signed(current.approvers, signatures, signing_input)
+    return _shape(proposed, signatures_missing=current.approvers.threshold - signer_count)
 
 
 def _shape(stored_set: StoredSet, *, signatures_missing: int) -> SetShape:

@@ -208,7 +208,8 @@ def sentence_for(entry: Entry, caller: Principal) -> str:
     if entry.target.partition("/")[0] == "booking" and details.get("owner"):
         phrase += f" of {details['owner']}"
     outcome = "" if entry.outcome == "done" else f", refused: {entry.outcome}"
-    return f"{actor_of(entry)} {phrase}{f' ({entry.why})' if entry.why else ''}{outcome}"
+    why = f" ({entry.why})" if entry.why else ""
+    return f"{actor_of(entry)} {phrase}{why}{outcome}"
 
 
 def _action_phrase(entry: Entry, details: dict[str, Any]) -> str:
@@ -223,9 +224,11 @@ def _action_phrase(entry: Entry, details: dict[str, Any]) -> str:
             phrase = f"labelled node {name}: {_label_changes(details)}"
         case "tunnel.open":
             account = _as_user(details, root=details.get("op") == "exec" and details.get("root", False))
-            phrase = f"asked for a tunnel to {name}{account}{_file_copy_phrase(details) or _program_phrase(details)}"
+            activity = _file_copy_phrase(details) or _program_phrase(details)
+            phrase = f"asked for a tunnel to {name}{account}{activity}"
         case "spec.set":
-            phrase = f"set {', '.join(details.get('values') or details.get('changed') or ['the spec'])} on {name}"
+            changes = details.get("values") or details.get("changed") or ["the spec"]
+            phrase = f"set {', '.join(changes)} on {name}"
         case "batch.approve" if details.get("approver"):
             # The actor only sends the signature, and one signature need not approve the batch.
             phrase = f"added the signature of {details['approver']} to batch {name}"
@@ -246,7 +249,8 @@ def _action_phrase(entry: Entry, details: dict[str, Any]) -> str:
 def _command_phrase(details: dict[str, Any]) -> str:
     if details.get("purpose"):
         return f"sent {details.get('kind')} for the {details['purpose']}"
-    first_node_ids, count = details.get("node_ids", [])[:3], details.get("nodes", 0)
+    first_node_ids = details.get("node_ids", [])[:3]
+    count = details.get("nodes", 0)
     more = f" and {count - len(first_node_ids):,} more" if count > len(first_node_ids) else ""
     nodes = ", ".join(first_node_ids) + more if first_node_ids else _node_count(count)
     kind, payload = details.get("kind", "a command"), details.get("payload", {})
@@ -275,7 +279,8 @@ def _phrase_from_tables(entry: Entry, details: dict[str, Any]) -> str:
     subject, _, verb = entry.action.rpartition(".")
     if entry.action in _PHRASES:
         phrase = _PHRASES[entry.action].format(name, tenant=details.get("tenant", ""))
-        return phrase + (f": {describe(details)}" if verb == "set" and details.get("after") else "")
+        has_new_values = verb == "set" and details.get("after")
+        return f"{phrase}: {describe(details)}" if has_new_values else phrase
     if subject == noun and verb in _PAST_TENSES:
         return f"{_PAST_TENSES[verb]} {noun} {name}"
     return f"did {entry.action} on {entry.target}"
@@ -307,4 +312,5 @@ def _program_phrase(fields: dict[str, Any]) -> str:
 def describe_entry(entry: Entry) -> str:
     """Return a readable description of an audit entry."""
     outcome = "" if entry.outcome == "done" else f", refused: {entry.outcome}"
-    return f"{entry.actor}: {entry.action}{f' ({entry.why})' if entry.why else ''}{outcome}"
+    why = f" ({entry.why})" if entry.why else ""
+    return f"{entry.actor}: {entry.action}{why}{outcome}"

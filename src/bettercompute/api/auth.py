@@ -122,13 +122,14 @@ async def authenticate(queries: Queries, authorization: str) -> Principal:
             raise refuse(Reason.UNAUTHENTICATED, "this session has ended: sign in again")
         session, api_token = signed_in
     else:
-        by_digest, has_expired = await api_tokens.find_unrevoked(queries, sha256=sha256)
-        if by_digest is None:
+        unrevoked, has_expired = await api_tokens.find_unrevoked(queries, sha256=sha256)
+        if unrevoked is None:
             raise refuse(Reason.UNAUTHENTICATED, "this token is not known")
         if has_expired:
-            problem = f"this token expired at {rfc3339(by_digest.expires_at_ms)}"
+            problem = f"this token expired at {rfc3339(unrevoked.expires_at_ms)}"
             raise refuse(Reason.UNAUTHENTICATED, problem, fix="replace it with a new one")
-        api_token = by_digest
+        api_token = unrevoked
+    # A customer's token also carries the present state of its account.
     self_service = suspended = may_delete = False
     if (owner := (api_token.label_scope or {}).get(OWNER_LABEL)) is not None:
         self_service, suspended = await customers.standing(queries, owner, token_id=api_token.token_id)
@@ -188,7 +189,10 @@ def authenticated(request: HTTPConnection) -> Principal:
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """What a route needs of its caller. As a dependency it provides the caller. `gate` refuses a route without one."""
+    """What a route needs of its caller. As a FastAPI dependency, it checks the caller and passes it to the route.
+
+    `api.gate` refuses a route that declares no `Access`.
+    """
 
     role: Role
     scope: LabelScope
@@ -222,15 +226,16 @@ class Access:
             if not self.takes(caller):
                 raise refuse_customer(caller)
             is_allowed_while_suspended = self.while_suspended or (self.deletes and caller.may_delete)
-            if caller.suspended and self.role > Role.VIEWER and not is_allowed_while_suspended:
+            is_read_only_route = self.role <= Role.VIEWER
+            if caller.suspended and not (is_read_only_route or is_allowed_while_suspended):
                 raise refuse_suspended(caller)
             return caller
         if caller.role < self.role:  # from here on, the caller is staff
             needed = self.role.name.lower()
+            uses_single_sign_on = caller.name.startswith(users.PREFIX)
             fix = (
                 "add you to a group with this role; then sign in again"
-                # Names with this prefix belong to users of single sign-on.
-                if caller.name.startswith(users.PREFIX)
+                if uses_single_sign_on
                 else f"create a token with `better-compute api-tokens create NAME --role {needed}`"
             )
             raise refuse(

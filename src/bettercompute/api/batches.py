@@ -82,7 +82,7 @@ class BatchWatch:
         # The ids of commands that may have finished, and must be read again.
         self._stale: set[str] = set()
         self._polled_at_ms = 0
-        self._lock = asyncio.Lock()
+        self._refresh_lock = asyncio.Lock()
 
     @property
     def is_known(self) -> bool:
@@ -114,11 +114,11 @@ class BatchWatch:
 
     async def refresh(self, *, size: int) -> None:
         """Reread stale commands. Also look for new ones if the client knows of more (`size`) than are cached."""
-        async with self._lock:
+        async with self._refresh_lock:
             now_ms = self._context.world.clock.monotonic_ms()
             if not self.is_known:
                 await self._read_new(after="")
-                self._stale &= self._unfinished.keys()
+                self._stale &= self._unfinished.keys()  # drop the other batches' commands, which `doubt` had to add
                 self._polled_at_ms = now_ms
             elif len(self._states) < size:
                 # New commands usually have higher ids. If some are still missing, read the whole batch again.
@@ -174,7 +174,7 @@ class BatchWatch:
         states = self._states_after(since)
         if states is None:
             return None
-        batch = self._batch([])
+        batch = self._batch([])  # take the cursor now, because more commands may finish during the awaits below
         async for part in paced_slices(states, _SLICE_ROWS):
             batch.items.extend(map(_batch_item, part))
         return batch
@@ -282,7 +282,7 @@ async def list_batches(
             for batch in page
             if (steps or not batch.is_step) and (outline := outlines.get(batch.batch_id))
         ],
-        # `ends_page`: older batches may follow.
+        # `ends_page` says that older batches may follow. The cursor comes from `page`, whose last row may be hidden.
         next=page[-1].batch_id if page and page[-1].ends_page else None,
     )
 
@@ -329,7 +329,8 @@ async def get_output(
     ],
 ) -> BatchOutput:
     """Return the output of these commands from the given offsets. Continue from each `next_offset`."""
-    offsets = {command_id: int(offset) for command_id, _, offset in (item.rpartition(":") for item in command)}
+    ids_and_offsets = (item.rpartition(":") for item in command)
+    offsets = {command_id: int(offset) for command_id, _, offset in ids_and_offsets}
     outputs = await commands.output_of_batch(context.database, batch_id=batch_id, from_offsets=offsets)
     for kind in {item.kind for item in outputs}:
         check_output_access(kind, caller)

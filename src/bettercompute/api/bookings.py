@@ -244,7 +244,9 @@ async def list_booking_usage(
         until_day=until or date.max,
         days_max=min(limit, _USAGE_DAYS),
     )
-    items = [BookingUsageShape(day=row.day, owner=row.owner, model=row.model, **_seconds(row.sums)) for row in found]
+    items = [
+        BookingUsageShape(day=row.day, owner=row.owner, model=row.model, **_seconds_fields(row.sums)) for row in found
+    ]
     return Page(items=items, next=None if next_day is None else next_day.isoformat())
 
 
@@ -271,13 +273,14 @@ def booking_demand(request: BookingRequest, caller: Principal) -> BookingDemand:
     if (request.ends_at is None) == (request.duration_ms is None):
         raise refuse(Reason.BAD_REQUEST, "a booking needs one end: give either `ends_at` or `duration_ms`")
     node_ids = tuple(dict.fromkeys(request.node_ids))
+    default_node_count = len(node_ids) or 1
     # A start of 0 means now. An end of 0 is computed from `length_ms` later.
     return BookingDemand(
         gpus=request.gpus,
         starts_at_ms=0 if request.starts_at is None else ms_of(request.starts_at),
         ends_at_ms=0 if request.ends_at is None else ms_of(request.ends_at),
         length_ms=request.duration_ms,
-        nodes=(len(node_ids) or 1) if request.nodes is None else request.nodes,
+        nodes=default_node_count if request.nodes is None else request.nodes,
         model=request.model or "",
         vcpus=request.vcpus,
         memory_bytes=request.memory_bytes,
@@ -289,7 +292,7 @@ def booking_demand(request: BookingRequest, caller: Principal) -> BookingDemand:
     )
 
 
-def _seconds(sums: Sums) -> dict[str, Any]:
+def _seconds_fields(sums: Sums) -> dict[str, Any]:
     return {"booked_seconds": round(sums.booked_ms / 1000), "delivered_seconds": round(sums.delivered_ms / 1000)}
 
 
@@ -333,7 +336,7 @@ def _booking_shape(
     has_ended = booking.state is State.ENDED
     return BookingShape(
         **{name: getattr(booking, name) for name in copied_fields},
-        **_seconds(reduce(Sums.plus, allocation_sums, Sums())),
+        **_seconds_fields(reduce(Sums.plus, allocation_sums, Sums())),
         node_ids=[] if caller.self_service else booking.node_ids,
         gpus=min(gpu_counts, default=booking.gpus),
         total_gpus=sum(gpu_counts),
@@ -412,20 +415,20 @@ def _live_devices(allocation: Allocation, host: Host | None) -> list[messages.Ho
 def _slice_unit(allocation: Allocation, host: Host | None) -> str | None:
     """Return the systemd slice in which the allocation's jobs run, or None if its node does not enforce bookings.
 
-    A plain hold reserves GPUs only in the database, because the node's daemon is too old to enforce it (`is_old`). An
-    allocation without an `entry` has no assignment in the node's spec.
+    A *plain hold* reserves GPUs only in the database, because the node's daemon is too old to enforce it.
     """
-    if allocation.is_plain_hold or (allocation.entry is None and host is not None and host.is_old):
+    is_in_node_spec = allocation.entry is not None
+    has_old_daemon = host is not None and host.is_old
+    if allocation.is_plain_hold or (has_old_daemon and not is_in_node_spec):
         return None
     return "kubepods.slice" if allocation.binding == KUBERNETES else slice_of(allocation.allocation_id)
 
 
 def _docker_run(cdi_names: Sequence[str], unit: str | None) -> str:
     # Quoted, because the node chooses the names of its GPUs, and people paste this command into a shell.
-    options = [f"--device {shlex.quote(name)}" for name in cdi_names]
-    words = ["docker run", *([f"--cgroup-parent {unit}"] if unit else []), *options]
-    words.append(f"--shm-size {_SHARED_GIB_PER_GPU * len(cdi_names)}g")
-    return " ".join(words)
+    devices = [f"--device {shlex.quote(name)}" for name in cdi_names]
+    cgroup = [f"--cgroup-parent {unit}"] if unit else []
+    return " ".join(["docker run", *cgroup, *devices, f"--shm-size {_SHARED_GIB_PER_GPU * len(cdi_names)}g"])
 
 
 def _systemd_run(uuids: Sequence[str], unit: str) -> str:

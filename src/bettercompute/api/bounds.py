@@ -145,17 +145,18 @@ class RequestLimitsMiddleware:
             await self._app(scope, receive, send)
             return
         exchange = _Exchange(scope, receive, send) if kind == "http" else _Upgrade(scope, receive, send)
+        # A refusal is a Starlette `Response`, which is an ASGI application: calling it sends it.
         refusal = _refuse_oversized(scope, body_bytes=exchange.declared_bytes)
         route = (scope.get("method"), scope["path"])
         if refusal is not None:
             await refusal(scope, exchange.receive, exchange.send)
         elif route in SIGN_IN_ROUTES:
-            await self._sign_in(scope, exchange.receive, exchange.send)
+            await self._sign_in_within_limit(scope, exchange.receive, exchange.send)
         elif route == OPENSTACK_SIGN_IN:
             await self._sign_in_with_timeout(scope, exchange.receive, exchange.send)
         elif needs_principal(scope["path"]) or _openstack_token(scope):
             await self._authenticate_and_serve(scope, exchange)
-        else:
+        else:  # a path that needs no token, and takes no slot
             await self._app(scope, exchange.receive, exchange.send)
 
     async def _authenticate_and_serve(self, scope: Scope, exchange: _Exchange | _Upgrade) -> None:
@@ -172,36 +173,39 @@ class RequestLimitsMiddleware:
         else:
             await self._serve_in_slot(principal, scope, exchange)
 
-    async def _serve_in_slot(self, principal: Principal, scope: Scope, exchange: _Exchange | _Upgrade) -> None:
-        kind = scope["type"]
+    def _refuse_without_free_slot(self, principal: Principal, kind: str) -> Response | None:
         limit = REQUESTS_MAX if kind == "http" else WEBSOCKETS_MAX
         by_owner = self._open_by_owner[kind]
         is_over_customer_share = principal.owner is not None and (
             by_owner[principal.owner] >= limit * OWNER_SHARE or by_owner.total() >= limit * CUSTOMERS_SHARE
         )
         if is_over_customer_share:
-            await _over_customer_share(kind)(scope, exchange.receive, exchange.send)
-            return
+            return _over_customer_share(kind)
         if kind == "http" and self._requests_by_caller[principal.name] >= CALLER_REQUESTS_MAX:
-            await _rate_limited(principal)(scope, exchange.receive, exchange.send)
-            return
+            return _rate_limited(principal)
         if self._open_by_kind[kind] >= limit:
-            await _overloaded(kind)(scope, exchange.receive, exchange.send)
+            return _overloaded(kind)
+        return None
+
+    async def _serve_in_slot(self, principal: Principal, scope: Scope, exchange: _Exchange | _Upgrade) -> None:
+        kind = scope["type"]
+        if (refusal := self._refuse_without_free_slot(principal, kind)) is not None:
+            await refusal(scope, exchange.receive, exchange.send)
             return
         # What this request adds to the counts while it runs. An empty counter adds nothing.
         customer_slot = Counter(() if principal.owner is None else [principal.owner])
         caller_slot = Counter([principal.name] if kind == "http" else ())
         self._open_by_kind[kind] += 1
-        by_owner += customer_slot  # in place, so it changes `_open_by_owner`
+        self._open_by_owner[kind] += customer_slot
         self._requests_by_caller += caller_slot
         try:
             await self._app(scope, exchange.receive, exchange.send)
         finally:
             self._open_by_kind[kind] -= 1
-            by_owner -= customer_slot  # `Counter` deletes a key whose count reaches 0
+            self._open_by_owner[kind] -= customer_slot  # `Counter` deletes a key whose count reaches 0
             self._requests_by_caller -= caller_slot
 
-    async def _sign_in(self, scope: Scope, receive: Receive, send: Send) -> None:
+    async def _sign_in_within_limit(self, scope: Scope, receive: Receive, send: Send) -> None:
         if self._sign_ins.locked():
             detail = f"{SIGN_INS_MAX} sign-ins are in progress, which is the limit: try again in a second"
             busy = problem(HTTPStatus.TOO_MANY_REQUESTS, detail, reason="rate-limited", headers={"retry-after": "1"})
