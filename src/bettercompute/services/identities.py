@@ -40,8 +40,8 @@ async def check_replacement(transaction: Transaction, *, node_id: str, granted_b
     if exists:
         standing = await identities.standing(transaction, node_id=node_id, window_ms=_HOUR_MS)
         assert standing is not None, "its session's row is locked"
-        # `discovered`: the existing node is a ramdisk that a site agent has vouched for.
-        if standing.discovered and granted_by.startswith("node/"):
+        is_ramdisk, is_vouched_for_by_agent = standing.discovered, granted_by.startswith("node/")
+        if is_ramdisk and is_vouched_for_by_agent:
             return  # the machine has booted again, and its last ramdisk is gone, even if the session has not ended yet
         admin_only_reason = await _protected_state(transaction, standing, node_id=node_id)
         if not admin_only_reason:
@@ -71,18 +71,21 @@ async def _inherited_duty(transaction: Transaction, *, node_id: str, role: str) 
 
 async def _inherited_secrets(transaction: Transaction, *, node_id: str, token_id: str) -> str:
     """Describe how taking over the node id would expose a secret to the token's creator. Empty: it would not."""
-    # True if the token's creator may run programs on nodes. Without approvers, that gives access to every secret.
-    if await identities.made_with_login(transaction, token_id=token_id):
+    creator_may_run_programs = await identities.made_with_login(transaction, token_id=token_id)
+    if creator_may_run_programs:
         current = await approvers.current(transaction)
-        if current is None or not current.approvers.keys:  # there are no approvers
-            return ""  # such an operator may label any machine, and read the secret there
+        if current is None or not current.approvers.keys:
+            # Without approvers, the creator can read every secret anyway: label a node, and run a program there.
+            return ""
         node = await nodes.get(transaction, node_id=node_id)
         assert node is not None, "its session's row is locked"
         if await secrets.limited_to_any(transaction, labels={**node.system_labels, **node.operator_labels}) is not None:
             return "has a label that a secret is limited to"
     newest = await specs.newest(transaction, node_id=node_id)
-    if newest is not None and references_in(messages.DesiredStateBody.FromString(newest.body).full.host):
-        return "gets a secret through its spec"
+    if newest is not None:
+        spec = messages.DesiredStateBody.FromString(newest.body).full
+        if references_in(spec.host):
+            return "gets a secret through its spec"
     if await identities.awaits_secret(transaction, node_id=node_id):
         return "gets a secret through an open command"
     return ""
@@ -114,7 +117,10 @@ async def count_ending(transaction: Transaction, *, node_id: str) -> None:
         return
     await nodes.lock_session(transaction, node_id=node_id)
     standing = await identities.standing(transaction, node_id=node_id, window_ms=_HOUR_MS)
-    if standing is None or standing.revoked or not (standing.connected or standing.seen_lately or standing.locked):
+    if standing is None or standing.revoked:
+        return
+    is_in_use = standing.connected or standing.seen_lately or standing.locked
+    if not is_in_use:
         return
     if standing.overwritten:
         # An image was written over the node's system. A refusal would not bring the old system back, and would keep

@@ -67,10 +67,11 @@ async def publish_trust(
 
     async def work(transaction: Transaction) -> StoredBundle:
         await stored_trust.lock(transaction)
+        # `keys` are the files in this server's key folder. Merge their public keys into those that the database trusts.
         before = await stored_trust.keys(transaction)
         after = before
-        for group in keys.by_purpose():
-            after = rotation.adopt(after, group)
+        for local_keys in keys.by_purpose():
+            after = rotation.adopt(after, local_keys)
         await stored_trust.store_keys(transaction, before=before, after=after, changed_by=STARTED_BY)
         await stored_trust.replace_certificates(transaction, _renewed(after, keys))
         return await publish(transaction, keys=keys, installation=installation, now_ms=world.clock.now_ms())
@@ -86,7 +87,7 @@ async def publish_renewed(database: Database, *, keys: ServiceKeys, installation
         await stored_trust.replace_certificates(transaction, _renewed(await stored_trust.keys(transaction), keys))
         await publish(transaction, keys=keys, installation=installation, now_ms=world.clock.now_ms())
 
-    if _renewed(await stored_trust.keys(database), keys):
+    if _renewed(await stored_trust.keys(database), keys):  # look first, so that the usual call takes no lock
         await database.retrying(work)
 
 
@@ -100,9 +101,9 @@ def _renewed(trusted: Sequence[TrustedKey], keys: ServiceKeys) -> list[TrustedKe
         return certificates.not_after_ms(certificates.load_certificate(key.public_der))
 
     # A join-signing key is a bare public key, which has no certificate to expire.
-    stored_ms = {key.key_sha256: not_after_ms(key) for key in trusted if key.purpose is not Purpose.JOIN_SIGNING}
-    local_keys = [key for group in keys.by_purpose() for key in group if key.key_sha256 in stored_ms]
-    return [key for key in local_keys if not_after_ms(key) > stored_ms[key.key_sha256]]
+    stored_expiry_ms = {key.key_sha256: not_after_ms(key) for key in trusted if key.purpose is not Purpose.JOIN_SIGNING}
+    local_keys = [key for group in keys.by_purpose() for key in group if key.key_sha256 in stored_expiry_ms]
+    return [key for key in local_keys if not_after_ms(key) > stored_expiry_ms[key.key_sha256]]
 
 
 async def publish(

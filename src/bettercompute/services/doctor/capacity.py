@@ -1,8 +1,4 @@
-"""Checks of instances and their hosts. See docs/vms/instance-states.md.
-
-`host.room` is the capacity that a host reports, and `room.lacks` lists its missing requirements. The `closes` of a
-missing requirement names what it blocks: all instances, those with some feature, or nothing if it is empty.
-"""
+"""Checks of instances and their hosts. See docs/vms/instance-states.md."""
 
 from __future__ import annotations
 
@@ -46,7 +42,8 @@ _CHANGE_WITHIN_MS: Final = 35 * 60_000
 async def check_away(context: DoctorContext) -> Finding:
     """Whether the hosts of instances are connected."""
     pool_hosts = await pools.hosts(context.database)
-    offline = await doctor.hosts_away(context.database, fenced=[host.node_id for host in pool_hosts if host.fence])
+    fenced_ids = [host.node_id for host in pool_hosts if host.fence]  # what a failover has left there does not count
+    offline = await doctor.hosts_away(context.database, fenced=fenced_ids)
     if not offline:
         return ok("every host of instances is connected")
     pool_host_ids = {host.node_id for host in pool_hosts}
@@ -64,8 +61,8 @@ async def check_away(context: DoctorContext) -> Finding:
 async def check_reported(context: DoctorContext) -> Finding:
     """Whether the enabled hosts that are connected have reported their capacity."""
     silent = await doctor.hosts_without_room(context.database, connected_ms=_REPORT_WITHIN_MS)
-    # An old daemon reports no capacity, and takes bookings by its inventory.
     silent_hosts = await capacity_hosts.read(context.database, [node.node_id for node in silent]) if silent else []
+    # An old daemon never reports capacity, but can take bookings by its inventory. If it does, nothing is wrong.
     bookable = {host.node_id for host in silent_hosts if host.is_old and not calendar.why_closed(host)}
     silent = [node for node in silent if node.node_id not in bookable]
     if not silent:
@@ -96,7 +93,9 @@ async def check_fit(context: DoctorContext) -> Finding:
     if not unfit:
         return ok("no host lacks anything that guests need")
     hosts = await capacity_hosts.read(context.database, [node.node_id for node in unfit])
+    # `room.lacks` are the requirements that a host reports as missing. A full disk is left to `check_space`.
     reported = [(host, missing) for host in hosts for missing in host.room.lacks if missing.reason != lacks.DISK_FULL]
+    # `closes` names what the host can no longer take: any instance, or those with some feature. Empty: it takes all.
     blocking_all = [(host, missing) for host, missing in reported if missing.closes == lacks.INSTANCES]
     blocking = blocking_all or [(host, missing) for host, missing in reported if missing.closes]
     fix = "`capacity show NODE` has every fix"
@@ -148,17 +147,17 @@ async def check_memory(context: DoctorContext) -> Finding:
         for kind in (lacks.HOST_MEMORY_LOW, lacks.HOST_UNFIT)
         for node in await doctor.conditions(context.database, types=(kind,))
     ]
-    hosts = [host for host in await capacity_hosts.read(context.database, node_ids) if host.away_since_ms is None]
-    reported = {host.node_id: trouble for host in hosts if (trouble := memory.find_worst_problem(host.room))}
-    if unbacked := [
-        AffectedNode(node_id=key) for key, trouble in reported.items() if trouble.reason == lacks.MEMORY_UNBACKED
-    ]:
-        first = unbacked[0].node_id
+    online = [host for host in await capacity_hosts.read(context.database, node_ids) if host.away_since_ms is None]
+    problems = {host.node_id: problem for host in online if (problem := memory.find_worst_problem(host.room))}
+    unbacked_ids = [node_id for node_id, problem in problems.items() if problem.reason == lacks.MEMORY_UNBACKED]
+    if unbacked_ids:
+        unbacked = [AffectedNode(node_id=node_id) for node_id in unbacked_ids]
+        first_id = unbacked_ids[0]
         sentence = f"{count_of(unbacked)} that cannot back the memory for sale: the kernel may kill guests"
-        return failed(
-            sentence, cure=f"on {first}, {printable(reported[first].message)}", nodes=unbacked[: NAMED_MAX + 1]
-        )
-    if low := sorted((host for host in hosts if host.node_id in reported), key=lambda host: host.unused_memory_bytes):
+        fix = f"on {first_id}, {printable(problems[first_id].message)}"
+        return failed(sentence, cure=fix, nodes=unbacked[: NAMED_MAX + 1])  # one extra node says "and more"
+    if low := [host for host in online if host.node_id in problems]:
+        low.sort(key=lambda host: host.unused_memory_bytes)
         nodes = [
             AffectedNode(node_id=host.node_id, about=f"{format_size(max(host.unused_memory_bytes, 0))} really free")
             for host in low[: NAMED_MAX + 1]
@@ -271,7 +270,7 @@ async def check_stuck(context: DoctorContext) -> Finding:
 
 
 async def check_imports(context: DoctorContext) -> Finding:
-    """Whether imports get finished."""
+    """Whether an import is stuck in its switch, when the VM runs on neither host, or has been open for a week."""
     if down := await doctor.hosts_of_switches(context.database, for_ms=0):
         is_overdue = bool(await doctor.hosts_of_switches(context.database, for_ms=_SWITCH_WITHIN_MS))
         return (failed if is_overdue else warning)(

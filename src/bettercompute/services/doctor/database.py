@@ -44,6 +44,7 @@ _FORK_FIX = (
     "or restore the right one. If it is the right one, stop the other and run `better-compute db continuous take-over`"
 )
 _FOREIGN_FIX = "give each installation a target of its own, and move the other's folder and heads away"
+# This controller's last run shows whether a worker runs, and how recent the data of a standby is.
 WATCHED_CONTROLLER = "liveness"
 START_WORKER = "start a worker (`better-compute serve --role worker`), or see its log"
 
@@ -157,15 +158,16 @@ async def check_recovery(context: DoctorContext) -> Finding:
     """Whether a database restore has left decisions that an admin must still make."""
     if not (decisions := await recovery.decisions(context.database, at_most=1)):
         return ok("nothing waits after a restore")
+    first = decisions[0]
     # A decision of kind `topic` asks an admin to confirm a whole class of data, not a single resource.
-    if (decisions[0].kind, decisions[0].id) == ("topic", recovery.ROLLBACK):
+    if first.kind == "topic" and first.id == recovery.ROLLBACK:
         problem = "hosts know changes that the database lacks, as after the rollback of a snapshot"
         if await database_rollbacks.list_unconfirmed_evidence(context.database):
             problem = "the database was rolled back, as by a snapshot: shops and open work wait for an admin"
         return failed(problem, cure="see `better-compute recovery list` now")
-    if decisions[0].kind == "pool":
-        problem = f"the database was restored, and the pool {decisions[0].id} has no failover and no new disks"
-        return warning(problem, cure=f"run `{decisions[0].choices[0].command}`, and see `better-compute recovery list`")
+    if first.kind == "pool":
+        problem = f"the database was restored, and the pool {first.id} has no failover and no new disks"
+        return warning(problem, cure=f"run `{first.choices[0].command}`, and see `better-compute recovery list`")
     if (lost_period := await lost_tail.get_unconfirmed_period(context.database)) is not None:
         problem = f"the database was recovered or has failed over, and may lack changes made {format_span(lost_period)}"
         # A hold pauses sales that could conflict with the lost changes.
@@ -187,7 +189,7 @@ async def check_standbys(context: DoctorContext) -> Finding:
 
 def evaluate_standbys(primary: HostState, hosts: Mapping[str, HostState | str]) -> Finding:
     """Warn of each host that could not replace the primary. A text in `hosts` says why that host gave no state."""
-    problems, current = [], []
+    problems, up_to_date = [], []
     for name, state in hosts.items():
         if isinstance(state, str):
             problems.append(f"the database host {name} could not take over: {state}")
@@ -197,10 +199,10 @@ def evaluate_standbys(primary: HostState, hosts: Mapping[str, HostState | str]) 
         elif (behind_ms := primary.known_until_ms - state.known_until_ms) > _STANDBY_WARNS_MS:
             problems.append(f"the standby {name} is {behind_ms // 1000} s behind the primary")
         else:
-            current.append(name)
+            up_to_date.append(name)
     if problems:
         return warning("; ".join(problems), cure=_STANDBY_FIX)
-    return ok(f"every standby is up to date: {', '.join(current)}" if current else _STANDBYS_UNCHECKED)
+    return ok(f"every standby is up to date: {', '.join(up_to_date)}" if up_to_date else _STANDBYS_UNCHECKED)
 
 
 async def check_backup(context: DoctorContext) -> Finding:
@@ -224,7 +226,7 @@ async def check_continuous_backup(context: DoctorContext) -> Finding:
 
 
 def evaluate_archive(status: ArchiveStatus | None, *, now_ms: int) -> Finding:
-    """Return the finding for a status of the continuous backup."""
+    """Judge the continuous backup: first its target and settings, then its uploads, and last its stored files."""
     if status is None:
         return ok("the continuous backup of the embedded database is off")
     if status.is_off_since_restore:
@@ -238,9 +240,10 @@ def evaluate_archive(status: ArchiveStatus | None, *, now_ms: int) -> Finding:
     if status.outdated:
         fix = "run `better-compute db continuous enable` with the options that you want; until then nothing expires"
         return failed(status.outdated, cure=fix)
+    # All commits before `saved_ms` are in the target. It is 0 until the first base backup is complete.
     age_ms = max(0, now_ms - (status.saved_ms or status.enabled_ms))
     sentence = f"saved until {describe_time_left(age_ms)} ago" if status.saved_ms else "nothing is saved yet"
-    if status.base_bytes:
+    if status.base_bytes:  # a base backup is being uploaded
         sentence += f", and a base backup has got to {status.base_bytes / 1e6:,.0f} MB"
     if status.base_problem:
         fix = "if pages of the database are damaged, check the disk, and restore the continuous backup"

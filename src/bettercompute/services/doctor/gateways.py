@@ -34,7 +34,7 @@ async def check_leases(context: DoctorContext) -> Finding:
 def evaluate_leases(gateways: Sequence[GatewayHealth]) -> Finding:
     """Fail if no gateway accepts sessions. Warn of an expired lease until the worker retires it after two minutes."""
     live = [gateway for gateway in gateways if gateway.live]
-    lost = [gateway.name for gateway in gateways if not gateway.live]
+    expired = [gateway.name for gateway in gateways if not gateway.live]
     if not live:
         return failed(
             "no gateway holds a lease: no node has a session",
@@ -44,9 +44,9 @@ def evaluate_leases(gateways: Sequence[GatewayHealth]) -> Finding:
         return failed(
             "every gateway is draining: none accepts sessions", cure="`better-compute gateways drain ID --cancel`"
         )
-    if lost:
+    if expired:
         return warning(
-            f"{_names(lost)} let the lease expire",
+            f"{_names(expired)} let the lease expire",
             cure="nothing, if it was stopped or killed: its nodes move to other gateways; otherwise check its log "
             "and its host",
         )
@@ -123,21 +123,19 @@ async def check_addresses(context: DoctorContext) -> Finding:
     live = [gateway for gateway in await doctor.gateways(context.database) if gateway.live]
     fix = "add the name: `better-compute pki issue-gateway --san PRESENT_NAME --san NAME`, or correct advertise_url"
     for gateway in live:
-        if gateway.serving_names is not None and not is_named(gateway.advertise_url, gateway.serving_names):
+        if _has_no_certificate_for(gateway, gateway.advertise_url):
             return failed(
                 f"{gateway.name} advertises {gateway.advertise_url}, but its certificate is for "
-                f"{_names(gateway.serving_names)}: nodes cannot connect there",
+                f"{_names(gateway.serving_names or ())}: nodes cannot connect there",
                 cure=fix,
             )
     all_leases = await leases.list_all(context.database, with_retired=True)
-    # Check the configured URLs, but skip any that a gateway has ever advertised: that gateway may merely be down, so
-    # it is no fault that no live gateway has a certificate for its URL.
+    # `gateway_urls` are the configured URLs, which go into join strings. Skip any that a gateway has ever advertised:
+    # the gateway that has its certificate may merely be down.
     for url in set(context.gateway_urls) - {lease.advertise_url for lease in all_leases}:
-        if live and all(
-            gateway.serving_names is not None and not is_named(url, gateway.serving_names) for gateway in live
-        ):
+        if live and all(_has_no_certificate_for(gateway, url) for gateway in live):
             return failed(f"join strings contain {url}, but no live gateway has a certificate for it", cure=fix)
-    urls = leases.live_urls(all_leases)
+    urls = leases.live_urls(all_leases)  # the list that nodes are sent, which has a maximum length
     if unlisted := [gateway.name for gateway in live if gateway.advertise_url not in urls]:
         return warning(
             f"no node is told about {_names(unlisted)}: nodes get at most {GATEWAY_LIST_MAX} addresses",
@@ -150,6 +148,11 @@ async def check_addresses(context: DoctorContext) -> Finding:
             nodes=uninformed_nodes,
         )
     return ok(f"nodes are told {_names(urls)}" if urls else "no gateway is live")
+
+
+def _has_no_certificate_for(gateway: GatewayHealth, url: str) -> bool:
+    """Return whether the gateway has reported its certificate's names, and none of them matches the URL."""
+    return gateway.serving_names is not None and not is_named(url, gateway.serving_names)
 
 
 def _evaluate_worst(

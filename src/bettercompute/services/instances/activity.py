@@ -46,7 +46,7 @@ async def page(
     The cursor is None after the last page.
     """
     # Audit entries, events and outages all have time-ordered UUIDv7 ids, so one cursor pages through all three.
-    # Hidden items are None in `found`. They count toward the page size, so that the cursor moves past them.
+    # Items that are not shown are None in `found`. They count toward the page size, so that the cursor moves past them.
     found = await read_audit_page(queries, instance, for_customer=for_customer, before=before, page_size=page_size)
     for event in await instance_views.events(
         queries, instance_id=instance.instance_id, before=before, page_size=page_size
@@ -64,7 +64,7 @@ async def page(
         found[item.id] = item if is_shown else None
     ids = sorted(found, reverse=True)[:page_size]
     cursor = ids[-1] if len(ids) == page_size else None
-    return [shown for key in ids if (shown := found[key])], cursor
+    return [shown for item_id in ids if (shown := found[item_id])], cursor
 
 
 async def read_audit_page(
@@ -81,7 +81,8 @@ async def read_audit_page(
     customer_actors = await api_tokens.of_customers(queries, {entry.actor for entry in entries})
     # A workflow's id is generated just before the id of its request's audit entry, so read one more workflow.
     workflows = await instance_workflows.list_page(queries, instance_id, before=before, page_size=page_size + 1)
-    # A backup's name may have been used before. The newest workflow wins, and only the newest request pops its state.
+    # The states of backups, by name. Both lists are newest first. If a deleted backup's name was used again, the dict
+    # keeps the newest workflow's state. The newest request pops it, so that the older request gets no state.
     backup_states = {
         BackupData.of(workflow.data).image: workflow.state
         for workflow in reversed(workflows)
@@ -89,17 +90,17 @@ async def read_audit_page(
     }
     found: dict[str, Item | None] = {}
     for entry in entries:
-        outcome = None
+        backup_state = None
         if entry.action == "instance.backup":
-            outcome = backup_states.pop(entry.details.get("image", ""), None)
-        text = activity_texts.of_request(entry.action, entry.details, outcome=outcome)
+            backup_state = backup_states.pop(entry.details.get("image", ""), None)
+        text = activity_texts.of_request(entry.action, entry.details, outcome=backup_state)
         is_by_system = entry.actor.startswith(_SYSTEM_ACTOR_PREFIXES)
         by: Literal["customer", "provider", "system"] = "system" if is_by_system else "provider"
         actor = "" if for_customer else entry.actor
         if entry.actor in customer_actors:
             by = "customer"
             actor = tokens.display_name(entry.actor, owner=owner, person=entry.details.get("person", ""))
-        failed = outcome is WorkflowState.FAILED
+        failed = backup_state is WorkflowState.FAILED
         item = Item(id=entry.id, at_ms=entry.at_ms, type=entry.action, text=text, by=by, actor=actor, failed=failed)
         found[entry.id] = item if text and entry.outcome == "done" else None
     return found

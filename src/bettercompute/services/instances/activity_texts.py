@@ -134,10 +134,11 @@ def of_request(action: str, details: Mapping[str, Any], *, outcome: WorkflowStat
 
 def of_state(payload: Mapping[str, Any]) -> str:
     """Return the sentence for a change of state, or an empty text if the audit entry of its request says enough."""
-    text, reason = _STATES.get(payload.get("state", ""), ""), payload.get("reason", "")
+    state, reason = payload.get("state", ""), payload.get("reason", "")
+    text = _STATES.get(state, "")
     if text and reason == POWER_CUT:
         return f"{text}; its power was cut, because it did not shut down in time"
-    return f"{text}: {reason.replace('-', ' ')}" if reason and payload.get("state") == "failed" else text
+    return f"{text}: {reason.replace('-', ' ')}" if reason and state == "failed" else text
 
 
 def of_outage(outage: Outage) -> str:
@@ -151,34 +152,34 @@ def of_outage(outage: Outage) -> str:
 def _changes(details: Mapping[str, Any]) -> Iterator[str]:
     """Yield a phrase for each changed setting, from an audit entry's old, new and requested values."""
     before, after, requested = (details.get(key) or {} for key in ("before", "after", "values"))
-    others = {}
+    without_sentence = {}
     for key, value in after.items():
         if key in _LISTS:
             yield from _list_changes(key, before=before, after=after)
         elif key in _SWITCHES:
             turned_on, turned_off = _SWITCHES[key]
             yield turned_on if value else turned_off
-        elif key == "allow":
+        elif key == "allow":  # its inbound rules
             if "firewalls" not in after:  # otherwise the sentence about the firewalls explains the new rules
                 yield f"set its firewall to allow only {', '.join(value)}" if value else "removed its inbound rules"
         elif sentence := _value_change(key, value):
             yield sentence
         elif key not in _HIDDEN_SETTINGS:
-            others[key] = value
-    if others:
-        yield f"changed {describe({'before': before, 'after': others})}"
+            without_sentence[key] = value
+    if without_sentence:
+        yield f"changed {describe({'before': before, 'after': without_sentence})}"
     yield from (f"connected it to the private network {name}" for name in requested.get("join", ()))
     yield from (f"disconnected it from the private network {name}" for name in requested.get("leave", ()))
     if "routed" in requested:
         yield "connected it to a router" if requested["routed"] else "disconnected it from its router"
-    if "backup_plan" in requested and "backups" not in after:
+    if "backup_plan" in requested and "backups" not in after:  # the switch `backups` has its own sentence above
         yield "turned scheduled backups on" if requested["backup_plan"] else "turned scheduled backups off"
 
 
 def _list_changes(key: str, *, before: Mapping[str, Any], after: Mapping[str, Any]) -> Iterator[str]:
     """Yield a sentence for each value that was added to a list, and then for each that was removed."""
     old, new = before.get(key) or (), after[key] or ()
-    if key == "floating_addresses":  # leave out the `ordered_addresses`, which have their own sentences
+    if key == "floating_addresses":  # this list includes the extra addresses, which have their own sentences
         old = [address for address in old if address not in (before.get("ordered_addresses") or ())]
         new = [address for address in new if address not in (after.get("ordered_addresses") or ())]
     has_prefixes = key in {"floating_addresses", "ordered_addresses"}

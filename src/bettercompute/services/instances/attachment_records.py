@@ -94,7 +94,7 @@ class Records(NamedTuple):
     """Cleans up after the instance with this id, once its host has confirmed the deletion."""
 
 
-async def _follow_reported_networks(transaction: Transaction, write: HostWriteBatch) -> None:
+async def _sync_private_network_memberships(transaction: Transaction, write: HostWriteBatch) -> None:
     """Make the stored memberships in private networks match the adopted specs.
 
     This records those that a database restore has lost. It also ends stale ones, which would block the removal of their
@@ -150,6 +150,7 @@ async def _mark_contested(transaction: Transaction, write: HostWriteBatch) -> No
         old = write.before.get(item.entry.instance_id)
         # A host ignores a spec that is not newer than its own.
         is_newer = old is None or old.entry.changed_at_ms < item.entry.changed_at_ms
+        # No traffic goes to an unfinished import or to a migration's copy, so their addresses cannot conflict yet.
         is_routed = not imports.is_unfinished(item.entry) and item.entry.instance_id not in write.copy_of
         if is_newer and is_routed and not item.adopted:
             previous = None if old is None or imports.is_unfinished(old.entry) else old.entry
@@ -158,7 +159,8 @@ async def _mark_contested(transaction: Transaction, write: HostWriteBatch) -> No
 
 async def _record_firewalls(transaction: Transaction, write: HostWriteBatch) -> None:
     """Store which firewalls each instance has, and which firewalls its rules name as sources of traffic."""
-    changed, have_members_changed = [], False
+    changed = []
+    have_members_changed = False  # stays False if only the versions of firewalls differ, which concerns no other host
     for spec in (item.entry for item in write.items):
         old = write.before[spec.instance_id].entry if spec.instance_id in write.before else InstanceSpec()
         if old == spec:
@@ -174,20 +176,22 @@ async def _record_firewalls(transaction: Transaction, write: HostWriteBatch) -> 
             joins_or_leaves = old_memberships.keys() != new_memberships.keys()
             if joins_or_leaves or is_replaced:
                 have_members_changed = True
-        names = firewalls.source_firewall_names(spec)
-        has_other_sources = names != firewalls.source_firewall_names(old)
-        if has_other_sources or (names and has_new_identity):
-            await firewall_sources.set_references(transaction, spec.instance_id, owner=spec.owner, names=names)
+        sources = firewalls.source_firewall_names(spec)
+        have_sources_changed = sources != firewalls.source_firewall_names(old)
+        if have_sources_changed or (sources and has_new_identity):
+            await firewall_sources.set_references(transaction, spec.instance_id, owner=spec.owner, names=sources)
     if changed:
         await stored_firewalls.set_members(transaction, changed, is_news=have_members_changed)
 
 
 async def _record_addresses(transaction: Transaction, write: HostWriteBatch) -> None:
-    """Record and announce who has which public address or port. One statement covers own and floating addresses."""
+    """Record and announce which instance has which public IP address or port, including floating addresses."""
+    # Start and end each address's period of use. A migration's copy is recorded under the migrating instance's id.
     await uses.follow(transaction, write.items, wholes=write.copy_of)
     await contests.record_contested_flags(transaction, write.items)
     for item in write.items:
-        if item.reported in uses.CONFIRMED_STATES and await networks.release_former_addresses(transaction, item.entry):
+        has_host_applied_spec = item.reported in uses.CONFIRMED_STATES
+        if has_host_applied_spec and await networks.release_former_addresses(transaction, item.entry):
             # After a database restore, another host may have reported an instance that has one of the released
             # addresses. Queue the hosts that are out of sync, so that their reports are applied again.
             await instances.mark_out_of_step(transaction, condition=OUT_OF_STEP)
@@ -302,7 +306,7 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
         reserve=lambda transaction, spec, node_id: private_networks.check_hosts(transaction, spec, node_id=node_id),
         arrive=None,
         before_write=None,
-        after_write=_follow_reported_networks,
+        after_write=_sync_private_network_memberships,
         adopt=None,  # a host must not be able to join a network by reporting it: see `network_recovery`
         transfer=None,
         forget=stored_networks.leave,

@@ -58,8 +58,9 @@ class OfferCache:
         async with self._lock:
             if self._stale_at_ms is None or clock.monotonic_ms() >= self._stale_at_ms:
                 self._cached_offers = await offers(database, await catalog.plans(database))
-                hundreds = sum(offer.hosts for offer in self._cached_offers) // 100
-                self._stale_at_ms = clock.monotonic_ms() + hundreds * _CACHE_MS_PER_100_HOSTS
+                host_count = sum(offer.hosts for offer in self._cached_offers)
+                lifetime_ms = host_count // 100 * _CACHE_MS_PER_100_HOSTS  # below 100 hosts, nothing is cached
+                self._stale_at_ms = clock.monotonic_ms() + lifetime_ms
             return self._cached_offers
 
 
@@ -69,7 +70,7 @@ async def offers(database: Database, plans: Sequence[Plan], *, scope: Sequence[R
     A site is listed if it has an enabled host whose labels match `scope`. Without a scope, so is any site with a title.
     """
     reads = CachedReads(database)  # many plans share a few networks and pools
-    demands = await _demands_of_usable(reads, plans)
+    demands = await _demands_of_orderable_plans(reads, plans)
     network_names = {plan.network for plan, _ in demands}
     exhausted_networks = {name for name in network_names if await networks.why_exhausted(reads, name)}
     plans_with_full_pool = {plan.name for plan in plans if plan.pool and not await _has_space(reads, plan)}
@@ -94,8 +95,8 @@ async def offers(database: Database, plans: Sequence[Plan], *, scope: Sequence[R
     return list(found.values())
 
 
-async def _demands_of_usable(queries: Queries, plans: Sequence[Plan]) -> list[tuple[Plan, Demand]]:
-    """Return each plan with its demand, without those that every order would fail on, as for a removed network."""
+async def _demands_of_orderable_plans(queries: Queries, plans: Sequence[Plan]) -> list[tuple[Plan, Demand]]:
+    """Return each plan with what it requires of a host. Skip plans that nobody can order, as with a removed network."""
     demands = []
     for plan in plans:
         with contextlib.suppress(Refused):
@@ -114,14 +115,15 @@ async def _has_space(queries: Queries, plan: Plan) -> bool:
 async def _hosts_by_site(
     queries: Queries, demands: Sequence[Demand], scope: Sequence[Requirement]
 ) -> dict[str, list[Host]]:
-    keys = {
+    """Return the enabled hosts in `scope`, with only the labels and devices that these demands need."""
+    label_keys = {
         SITE_KEY,
         *(requirement.key for requirement in scope),
         *(key for demand in demands for key in demand.label_keys),
     }
     node_ids, _ = await capacity.node_ids(queries)
     with_gpus = any(demand.gpus for demand in demands)
-    hosts = await capacity.hosts(queries, node_ids=node_ids, label_keys=keys, with_gpus=with_gpus)
+    hosts = await capacity.hosts(queries, node_ids=node_ids, label_keys=label_keys, with_gpus=with_gpus)
     if with_gpus:
         await room.add_sold_devices(queries, hosts)
     by_site = defaultdict(list)
@@ -133,5 +135,5 @@ async def _hosts_by_site(
 
 def _is_eligible(host: Host, demand: Demand) -> bool:
     """Return whether a host is meant for a plan, even if it is full or offline."""
-    label_requirements = (*demand.selector, *demand.network)
+    label_requirements = (*demand.selector, *demand.network)  # a network selects its hosts by their labels too
     return placement.meets(host, label_requirements) and bool(host.devices or not demand.gpus)

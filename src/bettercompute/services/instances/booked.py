@@ -110,12 +110,13 @@ async def follow(
     # A migration or a recovery may bring a second instance of a booking here. The one that has the GPUs keeps them.
     gpu_holders_first = sorted(filter(_is_booked, live), key=lambda spec: (not spec.device_ids, spec.instance_id))
     for spec in gpu_holders_first:
-        wanted = () if spec.booking_id in served_booking_ids else granted.get(spec.booking_id, ())
+        is_second_instance = spec.booking_id in served_booking_ids
         served_booking_ids.add(spec.booking_id)
-        if wanted is None:  # the node is about to take the GPUs back, so the spec stays as it is
+        gpu_ids = () if is_second_instance else granted.get(spec.booking_id, ())
+        if gpu_ids is None:  # the node is about to take the GPUs back, so the spec stays as it is
             continue
-        if list(wanted) != list(spec.device_ids):
-            specs_by_id[spec.instance_id] = await _set_gpus(context, transaction, spec, wanted, now_ms=now_ms)
+        if list(gpu_ids) != list(spec.device_ids):
+            specs_by_id[spec.instance_id] = await _set_gpus(context, transaction, spec, gpu_ids, now_ms=now_ms)
     return list(specs_by_id.values())
 
 
@@ -134,16 +135,18 @@ async def _set_gpus(
     instance = await instances.get(transaction, spec.instance_id)
     workflow = await instance_workflows.running(transaction, spec.instance_id)
     is_busy = workflow is not None and not sharing.admits(workflow.type, "restart")
-    # With `part_of`, the row is only a migration's hidden copy. A running workflow delays a start, but never a stop.
-    if instance is None or instance.part_of is not None or (device_ids and is_busy):
+    if instance is None or instance.part_of is not None:  # `part_of` marks a migration's hidden copy
+        return spec
+    starts = bool(device_ids)
+    if starts and is_busy:  # a running backup or migration delays a start, but never a stop
         return spec
     # Copy the spec with a later `changed_at_ms`.
     changed = handover.later(spec, now_ms=now_ms, state=spec.state)
     changes.give_gpus(changed, device_ids)
-    if workflow is not None and not device_ids:
+    if workflow is not None and not starts:
         await instance_workflows.update(transaction, replace(workflow, stays_stopped=True))
     caller = editing.make_system_caller(context, specs.CONTROLLER, overrules=guards.CANNOT_WAIT)
-    verb = "restart" if device_ids else "stop"
+    verb = "restart" if starts else "stop"
     details = {"booking_id": spec.booking_id}
     await editing.store(
         caller, transaction, changed, node_id=instance.node_id, before=instance, verb=verb, details=details
@@ -194,6 +197,6 @@ def _is_booked(spec: messages.InstanceSpec) -> bool:
     return bool(spec.booking_id) and spec.state != messages.INSTANCE_STATE_DELETED
 
 
-def _usage_by_booking(entries: Iterable[messages.InstanceSpec]) -> dict[str, Share]:
+def _usage_by_booking(host_specs: Iterable[messages.InstanceSpec]) -> dict[str, Share]:
     """Return, by booking id, the capacity that the booking's instance uses."""
-    return {spec.booking_id: placement.share_of(spec) for spec in entries if _is_booked(spec)}
+    return {spec.booking_id: placement.share_of(spec) for spec in host_specs if _is_booked(spec)}

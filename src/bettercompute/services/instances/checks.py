@@ -45,7 +45,8 @@ _IMAGES_MAX: Final = 1_000
 async def begin(asker: Asker, transaction: Transaction, node_id: str) -> tuple[str, str | None]:
     """Begin a check.
 
-    Return its id, and the id of the batch of changes that approvers must sign before the host runs any VM, if any.
+    Return the check's id and a batch id. Approvers must sign that batch before the host runs any VM. It is None if no
+    signature is needed.
     """
     context = asker.context
     await hosts.choose(transaction, Targets(node_ids=[node_id]))  # refuses a node that is unknown or has another role
@@ -138,7 +139,7 @@ async def _lock_check(
 
 
 def _require_latest(check: HostCheck | None, check_id: str, *, may_have_ended: bool) -> HostCheck:
-    """Return the host's latest check, or refuse if that is not `check_id`, or has ended although it must run."""
+    """Return `check`, the host's latest. Refuse unless it is `check_id` and, without `may_have_ended`, still runs."""
     if check is None or check.check_id != check_id or not (check.is_running or may_have_ended):
         problem = f"the check {shown(check_id)} has ended, or was not renewed for {LEASE_MS // 1000} s"
         raise conflict(Code.WRONG_STATE, problem, "begin another")
@@ -146,6 +147,7 @@ def _require_latest(check: HostCheck | None, check_id: str, *, may_have_ended: b
 
 
 def _iommu_group_of(host: Host, address: str) -> tuple[str, ...]:
+    """Return the GPU at a PCI address with the others of its IOMMU group, which can only be passed through together."""
     whole = [device for device in host.devices if not device.parent_id]  # not the MIG slices of a GPU
     if (gpu := next((device for device in whole if device.device_id == address), None)) is None:
         fix = f"`better-compute capacity show {host.node_id}` lists them"
@@ -172,7 +174,8 @@ async def _default_image(queries: Queries) -> str:
     if not usable:
         problem = "there is no Linux image with cloud-init that every customer may order"
         raise conflict(Code.IMAGE_UNUSABLE, problem, "add one with `better-compute images add`, or give --image")
-    return min(usable, key=lambda image: not image.default_user).name
+    with_login_user = [image for image in usable if image.default_user]
+    return (with_login_user or usable)[0].name
 
 
 async def _default_network(queries: Queries, node_id: str) -> str:

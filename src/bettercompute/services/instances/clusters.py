@@ -98,10 +98,11 @@ async def create(
     await owners.admit(transaction, owner)
     await clusters.lock(transaction, booking_id)
     allocations = await booked.lock_hosts_and_list_allocations(transaction, booking_id)
-    # Read under the hosts' locks, because a row that another request has just inserted could not be locked.
+    # Read the cluster only now. If two requests create it at once, `clusters.lock` finds no row for either of them, and
+    # only the hosts' locks make the second wait for the first.
     if (existing := await clusters.get(transaction, booking_id)) is not None:
         if existing.state is not State.FAILED:
-            return await _replace_deleted(
+            return await _recreate_deleted_members(
                 asker, transaction, booking, existing, allocations, name=name, template=template
             )
         await clusters.delete(transaction, booking_id)  # a failed cluster is torn down already, but for its row
@@ -148,7 +149,7 @@ async def find(queries: Queries, booking_id: str) -> Cluster:
 
 
 async def members(queries: Queries, cluster: Cluster) -> list[Instance]:
-    """Return a cluster's instances in the order of their numbers, including deleted but not transferred ones."""
+    """Return a cluster's instances by number, even deleted ones. Those transferred to another owner are left out."""
     listed = await instances.get_many(queries, cluster.instance_ids)
     found = {instance.instance_id: instance for instance in listed if instance.entry.owner == cluster.owner}
     return [found[instance_id] for instance_id in cluster.instance_ids if instance_id in found]
@@ -171,10 +172,10 @@ async def delete(asker: Asker, transaction: Transaction, booking: Booking) -> Cl
 async def mark_ready_or_roll_back(context: ServiceContext, transaction: Transaction, booking_id: str) -> None:
     """Mark a new cluster as ready, or roll it back, depending on the states of its instances."""
     # The first read takes no lock, because it is repeated each second while the hosts download the image.
-    seen = await clusters.get(transaction, booking_id)
-    if seen is None or await _outcome(transaction, seen, await members(transaction, seen)) is None:
+    unlocked = await clusters.get(transaction, booking_id)
+    if unlocked is None or await _outcome(transaction, unlocked, await members(transaction, unlocked)) is None:
         return
-    await owners.hold(transaction, seen.owner)
+    await owners.hold(transaction, unlocked.owner)
     cluster = await clusters.lock(transaction, booking_id)
     if cluster is None or cluster.state not in {State.WAITING, State.CREATING}:
         return
@@ -195,7 +196,7 @@ async def mark_ready_or_roll_back(context: ServiceContext, transaction: Transact
     await _announce(context, transaction, cluster)
 
 
-async def _replace_deleted(
+async def _recreate_deleted_members(
     caller: Asker,
     transaction: Transaction,
     booking: Booking,
@@ -221,16 +222,17 @@ async def _replace_deleted(
         problem = f"booking {booking_id} has the cluster {cluster.name} already"
         fix = f"use it, or first run `better-compute bookings delete-cluster {booking_id}`"
         raise conflict(Code.IN_USE, problem, fix, customer_fix="use it, or delete it first")
-    free = [
+    free_allocations = [
         allocation
         for allocation in allocations
         if not await instances.of_booking(transaction, booking_id, node_id=allocation.node_id)
     ]
-    if len(free) < len(missing) or len(allocations) != len(cluster.instance_ids):
+    if len(free_allocations) < len(missing) or len(allocations) != len(cluster.instance_ids):
         problem = f"booking {booking_id} has too few free nodes for the deleted instances of cluster {name}"
         raise conflict(Code.IN_USE, problem, "first delete its instances that are not in the cluster")
     layout = _layout(name, allocations, network.range, seed)
-    nodes = {layout.peers[position]: allocation.node_id for position, allocation in zip(missing, free, strict=False)}
+    missing_peers = [layout.peers[position] for position in missing]
+    nodes = {peer: allocation.node_id for peer, allocation in zip(missing_peers, free_allocations, strict=False)}
     new_ids = iter(await _create_members(caller, transaction, booking, layout, template, nodes))
     member_ids = [member_id if member_id in present else next(new_ids) for member_id in cluster.instance_ids]
     cluster = replace(cluster, instance_ids=member_ids)
@@ -327,10 +329,9 @@ async def _lock_members(transaction: Transaction, cluster: Cluster) -> list[Inst
 
 async def _outcome(queries: Queries, cluster: Cluster, found: Sequence[Instance]) -> Outcome | None:
     """Return whether a new cluster is ready or has failed, or None while that is undecided."""
-    # The time between a database backup and its restore, if there was one.
-    lost_period = await lost_time.get(queries)
-    # Never roll back in these two cases: after a database restore the cluster may have been in use for weeks, and a
-    # protected instance cannot be deleted.
+    lost_period = await lost_time.get(queries)  # from a database backup until its restore, if there was one
+    # Never roll back in these two cases. A restored database may show a cluster as new although it has been in use for
+    # weeks. And a protected instance cannot be deleted.
     predates_restore = lost_period is not None and cluster.created_at_ms < lost_period.until_ms
     has_protected_member = any(instance.entry.protected for instance in found)
     if predates_restore or has_protected_member:

@@ -186,7 +186,8 @@ async def create(
         owner = asker.owner or owner
     # Drop an invalid host name instead of refusing: shops accept names that a guest does not, and have already charged
     # the customer.
-    if asker.actor is rights.Actor.SHOP and not entries.is_hostname(order.hostname.removesuffix(".")):
+    is_shop = asker.actor is rights.Actor.SHOP
+    if is_shop and not entries.is_hostname(order.hostname.removesuffix(".")):
         order = replace(order, hostname="")
     entries.check_owner(owner)
     if is_test:
@@ -194,11 +195,11 @@ async def create(
     entries.check_user_data(user_data)
     if placing.booking_id:
         owner = await booked.owner_in(transaction, placing.booking_id, asked=owner, customer=asker.owner)
-    customer = await owners.admit(transaction, owner)
+    customer = await owners.admit(transaction, owner)  # locks the customer, and refuses one who may get nothing new
 
-    spec = await _identity(asker, transaction, name, labelled, owner=owner)
+    spec = await _new_spec_with_identity(asker, transaction, name, labelled, owner=owner)
     await saved_keys.set_spec_keys(transaction, spec, ssh_keys, ssh_key_names)
-    # Resolve the plan, the place and the system.
+    # Resolve the plan, the place and the system. `placing` stays as requested, and `resolved` adds the plan's limits.
     ordered_by = customer if asker.is_customer else None
     plan = await catalog.find_plan(transaction, order.plan, ordered_by=ordered_by) if order.plan else None
     resolved = await _checked_placing(asker, transaction, placing, plan, site=order.site)
@@ -219,15 +220,16 @@ async def create(
         system = system._replace(source=replace(system.source, volumes=()))
     has_seed = bool(spec.ssh_authorized_keys or user_data or vendor_data)
 
-    if asker.actor is rights.Actor.SHOP:
+    if is_shop:
         settings = await shop_orders.with_traffic_reset_today(transaction, settings)
     # From here on, the methods of `new` edit `spec` in place.
-    new = _NewInstance(asker, spec, resolved, system, origin, order.attach, boot_volume)
+    new = _NewInstance(asker, spec, resolved, system, origin, attach=order.attach, boot_volume=boot_volume)
     await new.draft(transaction, settings, plan, order, has_seed=has_seed)
     await new.choose_addresses(transaction, chosen_addresses, network=placing.network)
     await _claim_name(transaction, spec)
+    # The spec keeps the selector as text, for later migrations and failovers. Parse it back only to validate it: a text
+    # that is too long must be refused now, not at a failover.
     spec.selector = following.selector_of(placing.selector)
-    # Parse the selector only to validate it: a text that is too long must be refused now, not at a failover.
     following.requirements_of(spec.selector)
     if spread_group:
         await spread_groups.lock_owner_and_groups(transaction, owner)
@@ -236,7 +238,7 @@ async def create(
     spec.vendor_data_ref = await lifecycle.put_secret(asker, transaction, spec, "vendor-data", vendor_data)
     node_id = await new.choose_host(transaction, customer, order, join=join, publish=publish)
     await recovery.check_new_instance(transaction)  # refuses after a database restore, until all hosts have reported
-    if asker.actor is rights.Actor.SHOP:
+    if is_shop:
         _record_shop_order(spec, settings, order, image=image)
     await new.connect(transaction, node_id, join=join, publish=publish)
     await _store_secrets(asker, transaction, spec, order, user_data)
@@ -267,6 +269,7 @@ class _NewInstance:
     boot_volume: Volume | None
     chosen_leases: Sequence[Lease] = ()
     is_imported: bool = False
+    """It is an import, or is made from a backup and inherits an imported NIC."""
     mac_address: str = ""
 
     async def draft(
@@ -368,7 +371,7 @@ class _NewInstance:
             await ports.publish(transaction, spec, publish, node_id=node_id)
 
 
-async def _identity(
+async def _new_spec_with_identity(
     caller: Asker, transaction: Transaction, name: str, labelled: TitleAndLabels, *, owner: str
 ) -> InstanceSpec:
     """Return a spec with only ids, names and labels."""
@@ -446,6 +449,7 @@ async def _demand(
     chosen: Sequence[Lease] = (),
     imported: bool = False,
 ) -> Demand:
+    """Return what the spec requires of a host. `chosen` are the IP addresses that the request names."""
     if placing.booking_id and (placing.gpus or placing.model):
         raise refuse(Reason.BAD_REQUEST, "an instance gets all GPUs that its booking has on a node: leave --gpus out")
     if placing.model and not placing.gpus:
@@ -457,11 +461,11 @@ async def _demand(
         placing = replace(placing, runtime=LIBVIRT_KVM)
     guest_options.check_runtime(spec, placing.runtime)
     # Each field of `Placing` is also a field of `Demand`. There, the network is given as requirements on host labels.
-    requested = {name: getattr(placing, name) for name in Placing.__dataclass_fields__}
-    needed = replace(
-        demand_of(spec), **dict[str, Any](requested, network=await networks.requirements(queries, placing.network))
-    )
-    if placing.data_bytes is None:
+    requested: dict[str, Any] = {name: getattr(placing, name) for name in Placing.__dataclass_fields__}
+    of_spec = demand_of(spec)
+    requested["network"] = await networks.requirements(queries, placing.network)
+    needed = replace(of_spec, **requested)
+    if placing.data_bytes is None:  # otherwise an import has stated how much data it brings
         needed = await room.demand_with_image_size(queries, needed, spec.image)
     needed = await fences.exclude_reserved_hosts(queries, needed)
     network_capabilities = await networks.capabilities_for(queries, placing.network, chosen=chosen, imported=imported)
@@ -541,7 +545,7 @@ async def _check_quota(
     *,
     ports: int,
 ) -> None:
-    """Check the quota before `guards.quota` does.
+    """Check the quota before a host is chosen. `guards.quota` checks it again when the spec is stored.
 
     An order above the quota then locks no host, and reveals nothing about free capacity.
     """

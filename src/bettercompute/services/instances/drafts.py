@@ -37,12 +37,17 @@ class System(NamedTuple):
     guest: messages.KeptGuest | None = None
     """The hardware that `source` remembers, if that is a backup or a template."""
     isos: Sequence[Image | None] = ()
+    """The ISO file for each CD drive. None: that drive is empty."""
     options: GuestOptions = NO_OPTIONS
 
     @property
     def image(self) -> Image | None:
         """Return `source`, or without one the installer ISO: a Windows ISO if there is one, otherwise the first ISO."""
-        return self.source or max(filter(None, self.isos), key=lambda iso: iso.os == WINDOWS, default=None)
+        if self.source:
+            return self.source
+        inserted = [iso for iso in self.isos if iso]
+        windows_isos = [iso for iso in inserted if iso.os == WINDOWS]
+        return next(iter(windows_isos or inserted), None)
 
 
 def build_new_spec(
@@ -80,7 +85,7 @@ def build_new_spec(
         guest_options.apply(spec, system.options, former_os="")
     else:
         if system.source:
-            _make_from(spec, system.source, is_sized=is_sized)
+            _set_disks_from_image(spec, system.source, is_sized=is_sized)
         elif system.options.secure_boot:
             spec.image.firmware = "uefi"
         _install(spec, system, before=messages.InstanceSpec(), has_gpus=has_gpus, configures=configures)
@@ -122,12 +127,12 @@ def _install(
             if first_iso is not image:
                 isos = isos[::-1]  # the installer must be in the first drive, which boots
             spec.image.CopyFrom(_empty_disk_for_installer(image, options, before=before, has_gpus=has_gpus))
-        if spec.image.authorization_ref:  # set only for a backup or a template, which brings its own options
+        if _is_from_backup_or_template(spec):  # it brings its own options
             guest_options.apply_windows_defaults(spec, options)
         else:
             spec.from_iso = system.source is None
             guest_options.apply_os_defaults(spec, before=before, os=guest_options.os_of(options, otherwise=image.os))
-        _follow_dhcp(spec, before=before, is_restore=bool(image.backup_of))
+        _set_dhcp_for_new_system(spec, before=before, is_restore=bool(image.backup_of))
         cd_drives.set_media(spec, [iso.message if iso else None for iso in isos])
         wants_secure_boot = spec.secure_boot if options.secure_boot is None else options.secure_boot
         if wants_secure_boot and image_catalog.has_secure_boot(image.catalog, url=image.source_url):
@@ -135,18 +140,23 @@ def _install(
     guest_options.apply(spec, options, former_os=before.os)
     # A guest that is restored from a backup keeps its devices, so it has a VM generation ID only if it had one before.
     # The new value tells it that its disks have gone back in time.
-    has_generation_id = bool(before.generation_id) if spec.image.authorization_ref else spec.os == WINDOWS
+    has_generation_id = bool(before.generation_id) if _is_from_backup_or_template(spec) else spec.os == WINDOWS
     spec.generation_id = hardware.new_generation_id(spec) if has_generation_id else ""
     guest_options.apply_os_nesting_and_generation_id(spec, former_os=before.os)
 
 
-def _follow_dhcp(spec: messages.InstanceSpec, *, before: messages.InstanceSpec, is_restore: bool) -> None:
+def _is_from_backup_or_template(spec: messages.InstanceSpec) -> bool:
+    return bool(spec.image.authorization_ref)  # no other image needs an authorization to download
+
+
+def _set_dhcp_for_new_system(spec: messages.InstanceSpec, *, before: messages.InstanceSpec, is_restore: bool) -> None:
     """Turn DHCP on for a system that may need it, and off when a cloud image replaces such a system.
 
     A cloud image that gets a DHCP lease in its initramfs cannot rename its NIC, and so ignores its network
     configuration.
     """
-    was_imported, is_imported = (guest_options.device_kind_of(candidate) == IMPORTED for candidate in (before, spec))
+    was_imported = guest_options.device_kind_of(before) == IMPORTED
+    is_imported = guest_options.device_kind_of(spec) == IMPORTED
     if guest_options.needs_dhcp(spec):
         if not guest_options.needs_dhcp(before):  # if the former system needed it too, the setting stays
             spec.dhcp = True
@@ -172,7 +182,7 @@ def _empty_disk_for_installer(
     return cd_drives.empty_disk(iso.message, firmware=firmware)
 
 
-def _make_from(spec: messages.InstanceSpec, source: Image, *, is_sized: bool) -> None:
+def _set_disks_from_image(spec: messages.InstanceSpec, source: Image, *, is_sized: bool) -> None:
     """Give a new instance the disks of an image or a backup. `is_sized`: its root disk's size is set already."""
     spec.image.CopyFrom(source.message)
     # A clone's volumes come first, so that its guest finds them under the same device names.

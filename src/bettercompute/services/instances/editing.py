@@ -68,7 +68,9 @@ async def change(
     if workflow is not None and verb in sharing.ENDS_SCHEDULED_BACKUP:
         workflow = await workflows.cancel_if_scheduled_backup(asker.context, transaction, workflow)
     # The guards also run before the edit, which may act without changing the spec, as a new password does.
-    pending = guards.Change(asker, held, held.entry, held.node_id, workflow, counts_as or verb)
+    pending = guards.Change(
+        asker, held, after=held.entry, node_id=held.node_id, workflow=workflow, verb=counts_as or verb
+    )
     await guards.check(transaction, pending)
     if asker.is_customer:
         # `only_deletes`: the customer is suspended by its spending limit, but this request lowers its costs.
@@ -89,8 +91,9 @@ async def change(
         await instance_disks.apply_spec_changes(
             asker.context, transaction, spec, before=held.entry, node_id=held.node_id
         )
-    [changed] = await _carry_out(transaction, [pending._replace(after=spec, workflow=workflow)])
-    await record(asker, transaction, spec, node_id=held.node_id, verb=verb, details={**(details or {}), **changed})
+    [changed_terms] = await _carry_out(transaction, [pending._replace(after=spec, workflow=workflow)])
+    audit_details = {**(details or {}), **changed_terms}
+    await record(asker, transaction, spec, node_id=held.node_id, verb=verb, details=audit_details)
     return await _read(transaction, spec.instance_id)
 
 
@@ -105,8 +108,8 @@ async def store(
     details: Mapping[str, Any],
 ) -> Instance:
     """Like `write`, with an audit entry. Return the instance."""
-    changed = await write(asker, transaction, entry, before=before, node_id=node_id)
-    await record(asker, transaction, entry, node_id=node_id, verb=verb, details={**details, **changed})
+    changed_terms = await write(asker, transaction, entry, before=before, node_id=node_id)
+    await record(asker, transaction, entry, node_id=node_id, verb=verb, details={**details, **changed_terms})
     return await _read(transaction, entry.instance_id)
 
 
@@ -129,7 +132,7 @@ async def write(
         node_id = node_id or before.node_id
         workflow = await instance_workflows.running(transaction, entry.instance_id)
     # The empty verb gets none of the exemptions that guards make for particular requests.
-    pending = guards.Change(asker, before, entry, node_id, workflow, "")
+    pending = guards.Change(asker, before, entry, node_id, workflow, verb="")
     return (await _carry_out(transaction, [pending], part_of=part_of))[0]
 
 
@@ -145,7 +148,7 @@ async def write_many(
     changed: dict[str, Mapping[str, Any]] = {}
     for node_id in sorted({held.node_id for held, _ in edits}):
         pending = {
-            held.instance_id: guards.Change(asker, held, spec, node_id, running.get(held.instance_id), "")
+            held.instance_id: guards.Change(asker, held, spec, node_id, running.get(held.instance_id), verb="")
             for held, spec in edits
             if held.node_id == node_id
         }
@@ -167,7 +170,8 @@ async def store_reported_instances(
     """Store the reported or lost instances of a locked host. No guard applies, because these are facts."""
     for item in items:
         if (old := before.get(item.entry.instance_id)) is None or old.entry != item.entry:
-            licences.add_image_licences(item.entry, before=None if old is None or item.adopted else old.entry)
+            previous_spec = None if old is None or item.adopted else old.entry
+            licences.add_image_licences(item.entry, before=previous_spec)
     await rows.write(
         context, transaction, items, node_id=node_id, before=before, created_by=by, part_of=part_of, boot_id=boot_id
     )
@@ -218,13 +222,13 @@ async def _run_guards(transaction: Transaction, change: guards.Change) -> Learne
     await guards.check(transaction, change)
     if held is not None and held.entry.changed_at_ms == spec.changed_at_ms:  # the host has nothing new to confirm
         return Learned(entry=spec, reported=held.reported, reason=held.reason, message=held.message)
-    return Learned(entry=spec)
+    return Learned(entry=spec)  # without a reported state, until the host confirms this version
 
 
 async def _update_dependent_records(transaction: Transaction, change: guards.Change) -> Mapping[str, Any]:
     """Update the backup plan, the workflow and the secrets after a write. Return the terms that have changed."""
-    caller, held, spec, node_id, workflow, _ = change
-    context, before = caller.context, change.before
+    caller, held, workflow = change.asker, change.held, change.workflow
+    before, spec = change.before, change.after
     if (backup_plan := await planned_backups.find_plan_after_change(transaction, spec, before=before)) is not None:
         await planned_backups.assign_plan(caller, transaction, await _read(transaction, spec.instance_id), backup_plan)
     # The rest does not apply to a new instance, to one that takes over another's allocation, or to a migration's copy.
@@ -233,14 +237,14 @@ async def _update_dependent_records(transaction: Transaction, change: guards.Cha
     if workflow is not None:
         # Once a suspension has begun or ended meanwhile, the workflow must not start the instance.
         stays_stopped = workflow.stays_stopped or spec.suspended != before.suspended
-        # `with_entry` records this change, which a migration would otherwise take for a sign of a database restore.
+        # A migration takes an unexpected version of the spec for a sign of a database restore, so tell it of this one.
         updated = replace(workflows.with_entry(workflow, before=before, after=spec), stays_stopped=stays_stopped)
         if updated != workflow:
             await instance_workflows.update(transaction, updated)
     if entries.secret_refs(spec) != entries.secret_refs(before):
         await rebuilds.delete_unused_secrets(transaction, spec)
     return await sales.publish_changed_terms(
-        context, transaction, spec, before=before, node_id=node_id, by=caller.name, why=caller.why
+        caller.context, transaction, spec, before=before, node_id=change.node_id, by=caller.name, why=caller.why
     )
 
 

@@ -39,10 +39,10 @@ from bettercompute.workflows import sharing
 
 __all__: list[str] = []
 
-# This much of a host's spec is reserved for the requests in `_FOR_ACCESS`. New instances, keys and rules cannot use it,
+# This much of a host's spec is reserved for `_VERBS_THAT_REGAIN_ACCESS`. New instances, keys and rules cannot use it,
 # so customers can always regain access to their instances. Only `firewall_updates` may take half, to close a port.
 RESERVED_FOR_ACCESS_BYTES: Final = 128 << 10
-_FOR_ACCESS: Final = ("password", "rescue", "rebuild-cancel", "revert", "snapshot-remove")
+_VERBS_THAT_REGAIN_ACCESS: Final = ("password", "rescue", "rebuild-cancel", "revert", "snapshot-remove")
 _NEVER_TOO_LARGE: Final = ("import-finish", "start", "stop", "restart", "delete")
 # A full spec must not keep anybody from protecting or suspending an instance, which adds a few bytes.
 _GROWTH_BYTES_FREE: Final = 8
@@ -187,6 +187,7 @@ async def quota(transaction: Transaction, change: Change) -> None:
     """Refuse to let the owner hold more than its quotas, unless the provider allows that."""
     before, after = change.before, change.after
     if after != before and not change.asker.over_quota:
+        # After a transfer, the whole instance is new to its owner. `increase` has one number for each quota.
         increase = quota_usage_increase(before, after) if after.owner == before.owner else holding_of(after)
         increase = await shop_orders.exclude_shop_sold_gpus(
             transaction, after, increase, is_shop=change.asker.actor is Actor.SHOP
@@ -213,9 +214,10 @@ async def spending_limit(transaction: Transaction, change: Change) -> None:
     if change.held is None or not (adds_paid_extra or changes_plan):
         return
     if (customer := await owners.hold(transaction, after.owner)) is not None and customer.is_at_limit:
-        old_cost, new_cost = [spending.monthly_cost(await sales.plan_of(transaction, spec)) for spec in (before, after)]
+        old_cost = spending.monthly_cost(await sales.plan_of(transaction, before))
+        new_cost = spending.monthly_cost(await sales.plan_of(transaction, after))
         if adds_paid_extra or new_cost > old_cost:
-            owners.check_spending(customer)
+            owners.check_spending(customer)  # refuses, since the customer is at the limit
 
 
 async def deleted_disks(transaction: Transaction, change: Change) -> None:
@@ -233,9 +235,9 @@ async def backups_possible(transaction: Transaction, change: Change) -> None:
         customer_message = (
             f"the scheduled backups of {after.name} cannot be made with a TPM: leave it out, or {ASK_PROVIDER}"
         )
-        if name := await planned_backups.find_effective_plan(transaction, after):
-            with ToldToCustomers(customer_message):
-                await planned_backups.check_tpm_encryption(change.asker.context, transaction, after, name)
+        if backup_plan := await planned_backups.find_effective_plan(transaction, after):
+            with ToldToCustomers(customer_message):  # a customer reads this in place of the refusal's own text
+                await planned_backups.check_tpm_encryption(change.asker.context, transaction, after, backup_plan)
 
 
 async def unpaid_backups(transaction: Transaction, change: Change) -> None:
@@ -274,9 +276,9 @@ async def spec_size(transaction: Transaction, change: Change) -> None:
     free_growth_bytes = 0 if verb in {"rebuild", "label"} else _GROWTH_BYTES_FREE
     if verb in _NEVER_TOO_LARGE or more_bytes <= free_growth_bytes:
         return
-    bytes_max = sections.HOST_BYTES_MAX - (0 if verb in _FOR_ACCESS else RESERVED_FOR_ACCESS_BYTES)
+    bytes_max = sections.HOST_BYTES_MAX - (0 if verb in _VERBS_THAT_REGAIN_ACCESS else RESERVED_FOR_ACCESS_BYTES)
     # The weight of specs is their size in bytes, plus an allowance for each instance's status.
-    added = sections.weight(entries_bytes=more_bytes, count=int(change.held is None))
+    added = sections.weight(entries_bytes=more_bytes, count=1 if change.held is None else 0)
     if await instances.weight_of_host(transaction, node_id) + added > bytes_max:
         raise refuse(
             Reason.NO_ROOM,

@@ -98,14 +98,14 @@ async def reconcile(context: ServiceContext, transaction: Transaction, node_id: 
         outcome = await _take_changed_report(context, transaction, node_id, host, knows_bookings=booked.complete)
     else:
         outcome = _ReportOutcome(live=lost_specs)
-    live = outcome.live
+    live = outcome.live  # the specs that the host must still get; this is unrelated to live migrations
     # `awaited_peers` maps each instance in a forgotten live migration to the other host, which has not reported yet.
     awaited_peers = await forgotten_moves.recreate_missing_workflows(context, transaction, node_id, live)
     if outcome.complete:
         live = await live_moves.end_forgotten(
             context, transaction, node_id, live, now_ms=host.now_ms, spared=awaited_peers
         )
-        if _is_first_since_restore(host):  # hosts that are out of sync may have waited for this report
+        if _is_first_report_since_restore(host):  # hosts that are out of sync may have waited for this report
             await instances.mark_out_of_step(transaction, condition=OUT_OF_STEP)
     # `granted` has the GPUs whose handover the node has confirmed, by booking. Instances start and stop with them.
     if booked.granted is not None and outcome.complete:
@@ -113,7 +113,7 @@ async def reconcile(context: ServiceContext, transaction: Transaction, node_id: 
 
     # Build and publish the host's spec, and record the report's routes, NAT leases and pool probes on the way.
     memberships = await pools.hosts(transaction, node_id=node_id)
-    live = await _without_withheld(transaction, node_id, live, memberships)
+    live = await _without_copies_to_keep(transaction, node_id, live, memberships)
     section = sections.compose(await _fill_in_disks(context, transaction, node_id, live))
     report = None if is_lost else host.statement
     section.blocks.extend(await block_announcers.record_reported_routes(transaction, node_id, report))
@@ -138,7 +138,7 @@ async def report_failure(queries: Queries, node_id: str, error: str) -> None:
     await _set_condition(queries, node_id, reason="controller-failed", message=error)
 
 
-async def _without_withheld(
+async def _without_copies_to_keep(
     transaction: Transaction, node_id: str, live: Sequence[messages.InstanceSpec], memberships: Sequence[pools.PoolHost]
 ) -> Sequence[messages.InstanceSpec]:
     """Return the specs without the old copies of VMs whose new host has not reported them yet.
@@ -154,9 +154,11 @@ async def _without_withheld(
 
 async def _show_refusals(transaction: Transaction, node_id: str, host: Host, refused: Sequence[str]) -> None:
     """Show the first refusals in the host's condition, or clear it if there are none."""
-    more = f"; and {len(refused) - _SHOWN_MAX} more" if len(refused) > _SHOWN_MAX else ""
-    message = "; ".join(refused[:_SHOWN_MAX]) + more
-    if host.problem != (f"entry-refused: {message}" if message else ""):
+    message = "; ".join(refused[:_SHOWN_MAX])
+    if len(refused) > _SHOWN_MAX:
+        message += f"; and {len(refused) - _SHOWN_MAX} more"
+    problem = f"entry-refused: {message}" if message else ""
+    if problem != host.problem:  # that is the stored condition, as "reason: message"
         await _set_condition(transaction, node_id, reason="entry-refused" if message else "", message=message)
 
 
@@ -193,11 +195,12 @@ async def _take_report(
     """Store a report's instances, usage and capacity. `knows_bookings`: the database has all bookings of the host."""
     body = host.statement
     is_usable, refused = _validate_report(body)
-    statuses = body.instances if body is not None and is_usable and body.room.runtimes else ()
+    # A report without runtimes is a GPU node's, and says nothing about instances.
+    describes_instances = body is not None and is_usable and bool(body.room.runtimes)
+    statuses = body.instances if body is not None and describes_instances else ()
     before = await _lock_instances(transaction, node_id, statuses, skipped_ids)
     _wake_migration_workers(transaction, before)
-    if body is None or not is_usable or not body.room.runtimes:
-        # A capacity report without runtimes is a GPU node's, and says nothing about instances.
+    if body is None or not describes_instances:  # store only the capacity, and leave the instances as they are
         if body is not None:
             reported_capacity = body.room if is_usable else None
             session_id = body.session_id if knows_bookings else ""
@@ -206,6 +209,7 @@ async def _take_report(
             )
         return _ReportOutcome(live=[instance.entry for instance in before.values()], refused=refused)
 
+    # Compare the report with the database, and settle the differences.
     is_restored = await _may_have_forgotten_changes(transaction, statuses)
     reading = await _compare_with_stored(transaction, body, before, now_ms=host.now_ms, is_restored=is_restored)
     await _note_forgotten_changes(transaction, node_id, reading, before)
@@ -213,8 +217,10 @@ async def _take_report(
     reading = await _settle_rebuilds(context, transaction, node_id, reading, before)
     await _adopt_allocations(transaction, node_id, reading)
     before = await departures.reconcile_moved_instances(context, transaction, reading, before, node_id=node_id)
-    live = [item.entry for item in reading.learned if not _has_ended(item)]
+    live = [item.entry for item in reading.learned if not _is_deletion_complete(item)]
     refused += await _adopt_attachments(transaction, node_id, live, before)
+
+    # Store the instances, and then their usage and the host's capacity.
     current = [item for item in reading.learned if not _predates_fence(item, before.get(item.entry.instance_id))]
     await editing.store_reported_instances(
         context, transaction, current, node_id=node_id, before=before, by=f"node/{node_id}", boot_id=body.boot_id
@@ -387,7 +393,8 @@ def _was_forgotten(item: Learned, before: dict[str, Instance]) -> bool:
     return item.adopted and (old is None or old.entry.changed_at_ms < item.entry.changed_at_ms)
 
 
-def _is_first_since_restore(host: Host) -> bool:
+def _is_first_report_since_restore(host: Host) -> bool:
+    """Return whether the database has awaited a new report of the host since a restore, and this is such a report."""
     after_ms = host.unreported_after_ms
     return after_ms is not None and host.statement is not None and host.statement.at_ms > after_ms
 
@@ -401,7 +408,7 @@ def _predates_fence(item: Learned, old: Instance | None) -> bool:
     return is_fenced and not item.adopted
 
 
-def _has_ended(item: Learned) -> bool:
+def _is_deletion_complete(item: Learned) -> bool:
     return state_of(wanted=item.entry.state, reported=item.reported) is State.DELETED
 
 
@@ -477,6 +484,7 @@ def _has_another_spec(host: Host, locked: stored_specs.LockedSpec) -> bool:
     # `overtaken_by` returns the host's spec generation if that is higher than the database's.
     if overtaken_by(locked.generations) is not None:
         return True
+    # The restored database may also have published other content under the generation that the host already has.
     return (
         host.statement is not None
         and locked.body is not None

@@ -85,7 +85,8 @@ async def change(
         elif verb == "start" and held.state is State.FAILED and entry.state == held.entry.state:
             # Keep the boot counter: the guest may be running by now, and a new boot would restart it. A newer timestamp
             # is enough to make the host retry at once.
-            entry.boots, entry.changed_at_ms = held.entry.boots, entry.changed_at_ms + 1
+            entry.boots = held.entry.boots
+            entry.changed_at_ms += 1  # `editing.change` stores a spec only if the edit changes it
         if force:
             changes.cut_power(entry, held.state)
         if verb in {"start", "restart"} and (held.state is not State.RUNNING or image_urls.has_failed_download(held)):
@@ -258,6 +259,7 @@ async def update(
 
     async def edit(transaction: Transaction, spec: messages.InstanceSpec, held: Instance) -> None:
         await _prepare_suspension(transaction, spec, held, suspended=settings.suspended, start=start)
+        # Combine the request with the plan into the `wanted` settings, and apply them.
         ordered_by = await customers.find(transaction, spec.owner) if asker.is_customer else None
         wanted = await sales.switch_plan(
             transaction,
@@ -295,10 +297,7 @@ async def update(
         await sales.check_or_end_optional_backups(
             transaction, spec, held.entry, is_asked=bool(settings.backups), is_customer=asker.is_customer
         )
-        is_shop, is_provider = asker.actor is rights.Actor.SHOP, not asker.acts_for_customer
-        sales.note_who_ordered_backups(spec, had_backups=held.entry.backups, is_shop=is_shop, is_provider=is_provider)
-        shop_orders.note_who_changed_extras(spec, before=shop_orders.extras_of(held.entry), is_provider=is_provider)
-        shop_orders.note_who_suspended(spec, suspended=settings.suspended, is_provider=is_provider)
+        _note_who_changed_order(asker, spec, held, suspended=settings.suspended)
         if delete_backups:
             await planned_backups.delete_orphaned_backups(asker, transaction, spec, held.entry)
         if ordered_image:
@@ -339,6 +338,16 @@ def _check_option_combination(settings: Settings, plan: str | None, *, keep_disk
     if delete_backups and settings.backups is not False and not plan:
         problem = "scheduled backups are deleted only when the instance leaves its backup plan"
         raise refuse(Reason.BAD_REQUEST, problem, fix="add --no-backups", customer_fix="switch them off too")
+
+
+def _note_who_changed_order(
+    caller: Asker, spec: messages.InstanceSpec, held: Instance, *, suspended: bool | None
+) -> None:
+    """Record which backups, extras and suspension are the provider's, so that a shop can tell them from its own."""
+    is_shop, is_provider = caller.actor is rights.Actor.SHOP, not caller.acts_for_customer
+    sales.note_who_ordered_backups(spec, had_backups=held.entry.backups, is_shop=is_shop, is_provider=is_provider)
+    shop_orders.note_who_changed_extras(spec, before=shop_orders.extras_of(held.entry), is_provider=is_provider)
+    shop_orders.note_who_suspended(spec, suspended=suspended, is_provider=is_provider)
 
 
 def _requested_values(
@@ -485,10 +494,10 @@ async def _record_was_stopped(
     if suspended and has_own_suspension:  # the state before that suspension is recorded already
         return
     # `starts_at_resume`: the guest was running until its owner's suspension stopped it.
-    is_stopped = suspended and not (spec.starts_at_resume or await _is_meant_to_run(queries, held))
+    was_stopped = suspended and not (spec.starts_at_resume or await _is_meant_to_run(queries, held))
     is_from_shop = spec.reference or spec.HasField("shop")
-    if is_stopped != spec.shop.was_stopped and is_from_shop:
-        spec.shop.was_stopped = is_stopped
+    if is_from_shop and was_stopped != spec.shop.was_stopped:
+        spec.shop.was_stopped = was_stopped  # a resume clears it
 
 
 async def _is_meant_to_run(queries: Queries, held: Instance) -> bool:
@@ -496,6 +505,7 @@ async def _is_meant_to_run(queries: Queries, held: Instance) -> bool:
     if held.entry.state == messages.INSTANCE_STATE_RUNNING and held.state is not State.OFF:
         return True
     workflow = await instance_workflows.running(queries, held.instance_id)
+    # `runs`: it was running when the migration began. `stays_stopped`: somebody has stopped or suspended it since.
     return workflow is not None and MoveData.of(workflow.data).runs and not workflow.stays_stopped
 
 
@@ -533,8 +543,8 @@ def _changes_capacity(spec: messages.InstanceSpec, before: messages.InstanceSpec
     """
 
     def without_images(demand: Demand) -> Demand:
-        checked = {capabilities.INSTANCE_IMAGE_COPIES, *guest_systems.CAPABILITIES}
-        others = tuple(name for name in demand.capabilities if name not in checked)
+        checked_separately = {capabilities.INSTANCE_IMAGE_COPIES, *guest_systems.CAPABILITIES}
+        others = tuple(name for name in demand.capabilities if name not in checked_separately)
         return replace(demand, uefi=False, x86_level=0, parts=(), machine_type="", capabilities=others)
 
     return without_images(demand_of(spec)) != without_images(demand_of(before))

@@ -43,15 +43,7 @@ async def find(queries: Queries, text: str, scope: Scope = EVERYTHING) -> Instan
     if not found:
         raise _not_found(text)
     if len(found) > 1:
-        lines = [
-            f"{instance.instance_id}  {instance.entry.name}  {instance.state}  {instance.entry.owner}".rstrip()
-            for instance in found[:_CANDIDATES_MAX]
-        ]
-        more = "\nand more" if len(found) > _CANDIDATES_MAX else ""
-        has_one_owner = len({instance.entry.owner for instance in found}) == 1
-        fix = "use an id" if has_one_owner else "write NAME.OWNER, or use an id"
-        problem = f"{wanted} matches several instances; {fix}:\n" + "\n".join(lines) + more
-        raise refuse(Reason.BAD_REQUEST, problem, code=Code.NAME_AMBIGUOUS)
+        raise _ambiguous(wanted, found)
     return found[0]
 
 
@@ -81,11 +73,25 @@ def _not_found(text: str) -> Refused:
     return refuse(Reason.NOT_FOUND, f"there is no instance {shown(text)}", fix=fix, customer_fix="check its name or id")
 
 
+def _ambiguous(text: str, found: list[Instance]) -> Refused:
+    lines = [
+        f"{instance.instance_id}  {instance.entry.name}  {instance.state}  {instance.entry.owner}".rstrip()
+        for instance in found[:_CANDIDATES_MAX]
+    ]
+    if len(found) > _CANDIDATES_MAX:
+        lines.append("and more")
+    has_one_owner = len({instance.entry.owner for instance in found}) == 1
+    fix = "use an id" if has_one_owner else "write NAME.OWNER, or use an id"
+    problem = f"{text} matches several instances; {fix}:\n" + "\n".join(lines)
+    return refuse(Reason.BAD_REQUEST, problem, code=Code.NAME_AMBIGUOUS)
+
+
 async def _named(queries: Queries, text: str, scope: Scope) -> list[Instance]:
     name, dot, owner = text.partition(".")  # no name has a dot
     instance_ids = await instances.named(queries, name.lower(), owner=owner if dot else scope.owner)
     named = await _visible(queries, list(instance_ids), scope)
     # A name is free again as soon as its instance is being deleted, which may take as long as its host is offline.
+    # If its owner has used the name again, the name means the new instance.
     reused_by = {instance.entry.owner for instance in named if instance.state is not State.DELETING}
     return [
         instance for instance in named if instance.state is not State.DELETING or instance.entry.owner not in reused_by

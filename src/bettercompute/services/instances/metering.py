@@ -91,13 +91,13 @@ async def follow(
         wanted_meters = await _meters(transaction, spec, open_intervals)
         is_new = spec.instance_id in deliveries.first_reported and not open_intervals
         backdated_ms = _backdated_to_ms(item, deliveries, is_new=is_new, is_in_db_backup=old is not None)
-        if backdated_ms is not None and wanted_meters:
+        if backdated_ms is not None and wanted_meters:  # only the host knew of this change, so an admin must confirm it
             changes_cost = is_new or not await _costs_the_same(transaction, spec, old, open_intervals)
             if changes_cost:
                 adopted = Adopted(spec.instance_id, Kind.INSTANCE, spec.owner, spec.name, node_id, backdated_ms)
                 await intervals.doubt(transaction, adopted)
         if not _is_billable(item, open_intervals) or spec.instance_id in waiting_for_cluster:
-            wanted_meters = set()
+            wanted_meters = set()  # end all its intervals, and begin none
         continuing_meters = wanted_meters & _meters_of_same_order(spec, open_intervals)
         ended += [
             Change(interval, backdated_ms) for interval in open_intervals if interval.meter not in continuing_meters
@@ -111,8 +111,9 @@ async def follow(
             # would remove them from the shop's invoice.
             await intervals.set_order_reference(transaction, attached, owner=spec.owner, reference=spec.reference)
     await intervals.change(transaction, ended=ended, begun=begun)
-    await _follow_orders(transaction, items, before)
-    await _end_covers(transaction, items, before, metered={interval.resource_id for interval, _ in (*ended, *begun)})
+    await _update_order_references(transaction, items, before)
+    ids_with_changed_intervals = {interval.resource_id for interval, _ in (*ended, *begun)}
+    await _end_covers(transaction, items, before, metered=ids_with_changed_intervals)
 
 
 async def mark_billing_unconfirmed(
@@ -170,11 +171,11 @@ async def _find_deliveries(
 ) -> _Deliveries:
     first_reported = {item.entry.instance_id for item in items if _is_first_report(item, before)}
     # Disks are made before the guest boots, so a database backup may have an instance as made and still unbilled.
-    booting = [
-        old for item in items if (old := before.get(item.entry.instance_id)) and _is_booting(old, open_by_instance)
-    ]
+    stored = [old for item in items if (old := before.get(item.entry.instance_id))]
+    booting = [old for old in stored if _is_booting(old, open_by_instance)]
     lost = await lost_time.get(transaction) if first_reported or booting else None
-    first_reported |= {old.instance_id for old in booting if lost is not None and old.state_since_ms < lost.until_ms}
+    if lost is not None:  # those that began to boot before the restore may have been delivered during the lost time
+        first_reported |= {old.instance_id for old in booting if old.state_since_ms < lost.until_ms}
     # Until the restore, a host may have delivered an instance that the database knows only as ordered. After a database
     # failover the lost time is only moments, so it is ignored.
     unseen_until_ms = 0 if lost is None or await lost_tail.is_brief(transaction) else lost.until_ms
@@ -206,7 +207,9 @@ def _meters_of_same_order(spec: messages.InstanceSpec, open_intervals: Sequence[
     return {interval.meter for interval in open_intervals if (interval.owner, interval.reference) == order}
 
 
-async def _follow_orders(transaction: Transaction, items: Sequence[Learned], before: Mapping[str, Instance]) -> None:
+async def _update_order_references(
+    transaction: Transaction, items: Sequence[Learned], before: Mapping[str, Instance]
+) -> None:
     """Update order references in the ledger when an instance's order or extra IP addresses change.
 
     An order that takes over an instance gets its backups too. An extra IP address that leaves the instance loses the
@@ -258,7 +261,8 @@ def _ledger_id(address: messages.FloatingAddress, spec: messages.InstanceSpec) -
 
 def _is_delivered(item: Learned) -> bool:
     """Return whether billing begins. For an imported instance its first start does that, unless it arrives stopped."""
-    spec, has_run = item.entry, item.usage is not None and item.usage.running_ms > 0
+    spec = item.entry
+    has_run = item.usage is not None and item.usage.running_ms > 0
     if imports.is_imported(spec):
         # `boots` counts the requests to start the guest, so this import was never asked to start.
         if spec.imported.finished and not spec.boots:
@@ -299,7 +303,7 @@ def _delivered_at_ms(spec: messages.InstanceSpec, lost: LostTime | None, *, is_i
 
 
 def _start_ms(spec: messages.InstanceSpec, meter: Meter, at_ms: int | None) -> int | None:
-    """Return when a meter begins. Snapshots have times of their own, which may be after the instance's creation."""
+    """Return the backdated start of a meter, or None for now. Snapshots count no earlier than the newest was taken."""
     if at_ms is None or meter.kind != Kind.SNAPSHOT:
         return at_ms
     return max(at_ms, *(snapshot.taken_at_ms for snapshot in snapshots.kept(spec)))
@@ -328,6 +332,7 @@ def metered_gpu_name(open_intervals: Sequence[Interval]) -> str:
 
 
 async def _meters(queries: Queries, spec: messages.InstanceSpec, open_intervals: Sequence[Interval]) -> set[Meter]:
+    """Return the meters that a spec should have. GPUs that are billed already keep their name in the price list."""
     model = metered_gpu_name(open_intervals)
     if not model and spec.device_ids and not spec.booking_id:
         model = await billed_gpu_name(queries, await capacity_gpus.model_of(queries, allocation_id=spec.allocation_id))

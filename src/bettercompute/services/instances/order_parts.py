@@ -116,19 +116,21 @@ def releases_addresses(vm: Instance, count: int | None) -> bool:
 async def set_addresses(asker: Asker, transaction: Transaction, vm: Instance, wanted: RequestedState) -> None:
     """Add or release extra IP addresses."""
     count = wanted.extra_addresses or 0
-    # Negative if addresses must be released.
-    if to_add := count - len(order_addresses.prefixes_of(vm)):
-        if to_add < 0 and not wanted.may_release:
-            problem = f"a change of instance {vm.entry.name} has failed, so its extra IP addresses are not released"
-            fix = "repeat the change in the shop, or cancel it"
-            raise conflict(Code.WRONG_STATE, problem, fix, customer_fix="repeat the change")
-        await _check_idle(transaction, vm)
-        await order_addresses.release_all_but_oldest(asker, transaction, vm, keep=count)
-        if to_add > 0:
-            to_add -= await order_addresses.convert_floating_addresses(asker, transaction, vm, count=to_add)
-        for _ in range(to_add):
+    present_count = len(order_addresses.prefixes_of(vm))
+    if count == present_count:
+        return
+    if count < present_count and not wanted.may_release:
+        problem = f"a change of instance {vm.entry.name} has failed, so its extra IP addresses are not released"
+        fix = "repeat the change in the shop, or cancel it"
+        raise conflict(Code.WRONG_STATE, problem, fix, customer_fix="repeat the change")
+    await _check_idle(transaction, vm)
+    await order_addresses.release_all_but_oldest(asker, transaction, vm, keep=count)
+    if count > present_count:
+        missing = count - present_count
+        converted = await order_addresses.convert_floating_addresses(asker, transaction, vm, count=missing)
+        for _ in range(missing - converted):
             await order_addresses.add(asker, transaction, vm)
-        await _note_who_changed_addresses(asker, transaction, vm)
+    await _note_who_changed_addresses(asker, transaction, vm)
 
 
 async def _note_who_changed_addresses(caller: Asker, transaction: Transaction, former: Instance) -> None:
@@ -169,7 +171,7 @@ async def resize(asker: Asker, transaction: Transaction, vm: Instance, wanted: R
 
 async def _set_backups(caller: Asker, transaction: Transaction, vm: Instance, wanted: RequestedState) -> None:
     if wanted.backups != vm.entry.backups:
-        if wanted.backups and wanted.plan not in (None, vm.entry.plan):
+        if wanted.backups and wanted.plan not in (None, vm.entry.plan):  # the resize to that plan was refused
             raise conflict(Code.INSTANCE_BUSY, f"the backups of {vm.entry.name} wait for its new plan")
         await lifecycle.update(caller, transaction, vm, Settings(backups=wanted.backups))
 
@@ -197,6 +199,7 @@ async def _set_traffic(caller: Asker, transaction: Transaction, vm: Instance, wa
 
 
 async def _set_licences(caller: Asker, transaction: Transaction, vm: Instance, wanted: RequestedState) -> None:
+    """Record the ordered image and let the shop bill its licences. This reinstalls nothing."""
     installed = vm.entry.image  # read from the spec, because the image may no longer be registered
     changes_ordered_image = vm.entry.shop.ordered_image not in ("", wanted.ordered_image)
     is_installed = wanted.ordered_image == installed.name
@@ -310,6 +313,7 @@ async def migrate(asker: Asker, transaction: Transaction, vm: Instance, wanted: 
 
 
 async def _check_idle(queries: Queries, vm: Instance) -> None:
+    """Refuse a busy or offline instance. These refusals are transient, so `orders` retries the part soon."""
     if (workflow := await instance_workflows.running(queries, vm.instance_id)) is not None:
         raise workflows.busy(vm, workflow)
     if vm.host_away_since_ms is not None:

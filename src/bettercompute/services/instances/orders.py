@@ -98,7 +98,9 @@ async def request(asker: Asker, transaction: Transaction, vm: Instance, fields: 
             await order_parts.terminate(asker, transaction, vm, RequestedState(**fields))
         return
     still_pending = await _uncontradicted(transaction, earlier.pending, fields)
+    # If an earlier change of the size or the image is still pending, keep comparing with the instance before it.
     is_resizing = _has_pending_field(earlier, SIZE_FIELDS)
+    is_changing_image = "ordered_image" in earlier.pending
     unsold_bytes = (
         earlier.unsold_disk_bytes if is_resizing else await order_parts.unsold_disk_bytes(transaction, vm.entry)
     )
@@ -109,16 +111,16 @@ async def request(asker: Asker, transaction: Transaction, vm: Instance, fields: 
         earlier_prefixes={name: _shop_that_ordered(earlier, name) for name in still_pending},
         why=asker.why,
         may_release="extra_addresses" in fields or earlier.may_release,
-        formerly_sold=earlier.formerly_sold if "ordered_image" in earlier.pending else (),
-        former_image=earlier.former_image if "ordered_image" in earlier.pending else vm.entry.shop.ordered_image,
+        formerly_sold=earlier.formerly_sold if is_changing_image else (),
+        former_image=earlier.former_image if is_changing_image else vm.entry.shop.ordered_image,
         unsold_disk_bytes=unsold_bytes,
     )
     new = Workflow(workflow_id=asker.context.world.ids.uuid7(), type=TYPE, subject=_subject_of(vm), asked_by=asker.name)
     if (workflow := await instance_workflows.begin(transaction, new.with_data(data))) is None:
         raise Unavailable(f"another change of instance {vm.entry.name} is being stored: try again")
     workflow = await _advance(asker.context, transaction, workflow, shop_awaits_response=True)
-    # The shop gets the response `blocked`, so no later retry may release an IP address.
-    if workflow.state is WorkflowState.RUNNING and workflow.reason not in _TRANSIENT_CODES:
+    is_blocked = workflow.state is WorkflowState.RUNNING and workflow.reason not in _TRANSIENT_CODES
+    if is_blocked:  # the shop treats that response as a failure, so no later retry may release an IP address
         workflow = workflow.with_data(replace(OrderData.of(workflow.data), may_release=False))
     workflow = await instance_workflows.update(transaction, workflow)
     if workflow.state is WorkflowState.RUNNING:
@@ -148,7 +150,7 @@ async def drop_conflicting_fields(
 
 
 async def _uncontradicted(queries: Queries, pending: Mapping[str, Any], fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the stored fields that stay pending beside later ones."""
+    """Return the `pending` fields that the later request's `fields` neither replace nor contradict."""
     replaced = {*fields, *TERMINATION_FIELDS}
     if "plan" in fields:
         replaced.update(SIZE_FIELDS)
@@ -223,7 +225,7 @@ def instance_id_of(workflow: Workflow) -> str:
 
 
 def state_of(workflow: Workflow, *, now_ms: int) -> str:
-    """Return whether a pending change will arrive by itself, or needs the provider."""
+    """Return `WAITING` if a pending change will arrive by itself, or `BLOCKED` if it needs the provider."""
     is_overdue = now_ms - (workflow.started_at_ms or now_ms) >= OVERDUE_MS
     return WAITING if workflow.reason in _TRANSIENT_CODES and not is_overdue else BLOCKED
 
@@ -289,7 +291,7 @@ async def _advance(
                 refusals[part] = refused
             vm = await instances.get(transaction, vm.instance_id) or vm
     if (no_capacity := refusals.get(order_parts.resize)) and no_capacity.reason == Reason.NO_ROOM:
-        if vm == vm_at_start:
+        if vm == vm_at_start:  # no part has changed the instance
             data, refusals[order_parts.resize] = await _migrate_for_capacity(caller, transaction, vm, data, no_capacity)
         else:  # another part has locked the host, and a migration must lock its two hosts in order
             refusals[order_parts.resize] = conflict(Code.INSTANCE_BUSY, f"instance {vm.entry.name} must migrate first")
@@ -313,12 +315,13 @@ async def _migrate_for_capacity(
     was_cancelled = last_migration is not None and last_migration.cancelled_by
     if data.migrations >= _MIGRATIONS_MAX or was_cancelled:
         return data, no_capacity
-    begun = await _attempt(order_parts.migrate, caller, transaction, vm, data)
-    if isinstance(begun, Workflow):
-        return replace(data, migrations=data.migrations + 1, migration_id=begun.workflow_id), workflows.busy(vm, begun)
-    if begun.code in _TRANSIENT_CODES:
-        return data, begun
-    return data, refuse(Reason.NO_ROOM, f"{no_capacity.message}. It cannot migrate: {begun.message}")
+    outcome = await _attempt(order_parts.migrate, caller, transaction, vm, data)
+    if isinstance(outcome, Workflow):  # the migration has begun
+        data = replace(data, migrations=data.migrations + 1, migration_id=outcome.workflow_id)
+        return data, workflows.busy(vm, outcome)
+    if outcome.code in _TRANSIENT_CODES:
+        return data, outcome
+    return data, refuse(Reason.NO_ROOM, f"{no_capacity.message}. It cannot migrate: {outcome.message}")
 
 
 async def _attempt(

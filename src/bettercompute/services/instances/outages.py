@@ -4,8 +4,8 @@ An *outage* is a period in which a guest that should run does not. Each is deriv
 pause of a live migration, which callers record with `begin_pause` or `record_pause`.
 A report that changes no outage therefore needs no SQL statement.
 
-An outage is *unproven* if its cause is in `CAUSES_WITHOUT_PROVEN_FAULT`. An outage with any other cause is
-*proven*, and replaces it.
+An outage is *unproven* if the provider may not be at fault, as when a guest crashes (`CAUSES_WITHOUT_PROVEN_FAULT`). An
+outage with any other cause is *proven*, and replaces it.
 
 `entry.state` is the requested state. `State.OFF` means that the guest has powered itself off. `Instance.ran_in_boot` is
 the boot id of the host when the guest last ran: empty if it has not run in any boot yet, and None if it is meant to be
@@ -146,13 +146,13 @@ async def _update_outage(context: ServiceContext, transaction: Transaction, chan
         await _end_as_guest_runs(transaction, change)
         if change.is_up:
             return False
-        await _begin_frozen(context, transaction, change)
+        await _begin_frozen(context, transaction, change)  # the former cause is over, but the guest is still frozen
         return True
     if cause == Cause.SNAPSHOT_REMOVAL and CAUSE_BY_REASON.get(change.item.reason) != cause:
         await outages.end(transaction, old.instance_id)  # the guest runs, although the change may have further steps
         return False
     # The guest is no longer meant to run. An outage that was detected only now ends when the stop was requested.
-    if change.state is State.OFF or (spec.state != _RUNNING and not await _migration_will_start(transaction, change)):
+    if change.state is State.OFF or (spec.state != _RUNNING and not await _is_migration_stop(transaction, change)):
         await outages.end(transaction, old.instance_id, until_ms=_stop_requested_at_ms(old) if new_cause else None)
         return False
     if new_cause is None and spec.owner != old.entry.owner:
@@ -163,10 +163,11 @@ async def _update_outage(context: ServiceContext, transaction: Transaction, chan
 async def _end_as_guest_runs(transaction: Transaction, change: Change) -> None:
     """End the outage of a guest that runs. Delete it if the host was only unreachable, and the guest never stopped."""
     old = change.old
-    if old.outage == Cause.HOST_LOST and old.ran_in_boot and not change.has_host_rebooted:
+    never_stopped = old.outage == Cause.HOST_LOST and old.ran_in_boot and not change.has_host_rebooted
+    if never_stopped:
         await outages.delete_open(transaction, old.instance_id)
     else:
-        await outages.end(transaction, old.instance_id, until_ms=await _unseen_start_ms(transaction, change))
+        await outages.end(transaction, old.instance_id, until_ms=await _started_while_offline_ms(transaction, change))
 
 
 async def _begin_frozen(context: ServiceContext, transaction: Transaction, change: Change) -> None:
@@ -182,7 +183,7 @@ async def _begin_if_down(context: ServiceContext, transaction: Transaction, chan
     should_run = change.was_up or change.is_start_blocked_by_host
     if not should_run or (cause := await _cause(transaction, change)) is None:
         return None
-    if old.outage and cause in CAUSES_WITHOUT_PROVEN_FAULT:
+    if old.outage and cause in CAUSES_WITHOUT_PROVEN_FAULT:  # one unproven outage does not replace another
         return None
     if (since_ms := await _down_since_ms(transaction, change, cause)) is None:
         return None
@@ -218,7 +219,7 @@ async def _cause(queries: Queries, change: Change) -> Cause | None:
     if change.state is State.LOST:
         return Cause.DISK_LOST
     is_stop_requested = old.entry.state == _RUNNING and spec.state != _RUNNING
-    return Cause.COLD_MIGRATION if is_stop_requested and await _migration_will_start(queries, change) else None
+    return Cause.COLD_MIGRATION if is_stop_requested and await _is_migration_stop(queries, change) else None
 
 
 async def _cause_of_leaving(queries: Queries, change: Change) -> Cause | None:
@@ -232,8 +233,8 @@ async def _cause_of_leaving(queries: Queries, change: Change) -> Cause | None:
     return None if old.host_away_since_ms is None else Cause.HOST_LOST
 
 
-async def _migration_will_start(queries: Queries, change: Change) -> bool:
-    """Return whether an instance that is not to run is only stopped for a migration."""
+async def _is_migration_stop(queries: Queries, change: Change) -> bool:
+    """Return whether an instance is stopped only for a cold migration, which will start it again."""
     spec = change.item.entry
     if spec.state != messages.INSTANCE_STATE_STOPPED or spec.suspended:
         return False
@@ -257,6 +258,7 @@ async def _down_since_ms(queries: Queries, change: Change, cause: Cause) -> int 
         requested_ms = old.state_since_ms if old.state is State.STARTING else times.now_ms
         return max(since_ms, requested_ms)
     since_ms = min(max(since_ms, old.created_at_ms), times.now_ms)
+    # A guest that went down only after somebody had asked to stop it has had no outage.
     stop_requested_ms = _stop_requested_at_ms(old)
     return since_ms if stop_requested_ms is None or since_ms < stop_requested_ms else None
 
@@ -266,9 +268,10 @@ async def _metered_until_ms(queries: Queries, change: Change, *, now_ms: int) ->
     item = change.item
     if item.usage is None:
         return 0
-    since_start_ms = max(0, now_ms - item.since_ms) if change.is_up else 0
+    # If the guest runs again, its counter includes the time since the reboot. Subtract that.
+    running_again_ms = max(0, now_ms - item.since_ms) if change.is_up else 0
     samples = await instance_samples.of_instance(queries, instance_id=change.old.instance_id)
-    return ran_until_ms(samples, running_ms=item.usage.running_ms - since_start_ms)
+    return ran_until_ms(samples, running_ms=item.usage.running_ms - running_again_ms)
 
 
 def _stop_requested_at_ms(old: Instance) -> int | None:
@@ -276,7 +279,7 @@ def _stop_requested_at_ms(old: Instance) -> int | None:
     return None if old.entry.state == _RUNNING else old.state_since_ms
 
 
-async def _unseen_start_ms(queries: Queries, change: Change) -> int | None:
+async def _started_while_offline_ms(queries: Queries, change: Change) -> int | None:
     """Return when a guest started by its host's clock, if that was before the host connected. None: use now."""
     connected_at_ms = (await outages.get_host_timestamps(queries, change.node_id)).connected_at_ms
     return change.item.since_ms if 0 < change.item.since_ms < (connected_at_ms or 0) else None

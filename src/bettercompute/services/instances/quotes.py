@@ -108,7 +108,8 @@ async def of_change(asker: Asker, queries: Queries, held: Instance, change: Chan
     changes.check_usable(held.entry, held.state)
     if asker.is_customer:
         rights.check_fields(change.settings)
-    before, spec = _settled(held.entry), _settled(held.entry)
+    before = _settled(held.entry)
+    spec = _settled(held.entry)  # a second copy, to which the change is applied
     # An instance that a migration or a recovery has left behind is free until it is started. Quote it as started.
     spec.left_over = False
     ordered_by = await customers.find(queries, spec.owner) if asker.is_customer else None
@@ -131,6 +132,7 @@ async def of_change(asker: Asker, queries: Queries, held: Instance, change: Chan
     await _change_system(asker, queries, spec, change)
     if change.snapshot:
         spec.snapshots.add(size_bytes=snapshots.next_snapshot_bytes(spec), taken=True)
+    # GPUs that are billed already keep their name in the price list.
     open_intervals = await intervals.open_of(queries, [spec.instance_id] if held.gpu_model else [])
     model = metering.metered_gpu_name(open_intervals.get(spec.instance_id, [])) or held.gpu_model
     new_meters = [*meters_of(spec, gpu_model=model), *_boot_volume(spec)]
@@ -145,7 +147,8 @@ async def of_floating_address(queries: Queries, *, version: int) -> Quote:
 
 async def of_volume(queries: Queries, size_bytes: int, *, before: int, pool: str = "") -> Quote:
     """Return what a standalone volume would cost. `before` is its present size, or 0."""
-    meter = Meter(Kind.VOLUME, pool, changes.grown(before, size_bytes, option="the volume"))
+    new_size_bytes = changes.grown(before, size_bytes, option="the volume")  # refuses to shrink it
+    meter = Meter(Kind.VOLUME, pool, new_size_bytes)
     return await _quote(queries, [meter], before=[meter._replace(size=before)] if before else [])
 
 
@@ -169,7 +172,9 @@ def licences_only(whole: Quote) -> Quote:
 def exclude_covered_by_order(whole: Quote, entry: messages.InstanceSpec) -> Quote:
     """Return the part of a quote that a shop's order does not cover. The shop has its own prices for the rest."""
     # `BY_QUOTA` are the kinds that a customer may add outside the shop: snapshots and published ports.
-    kinds = [kind for kind in BY_QUOTA if not (kind is Kind.SNAPSHOT and entry.shop.included_snapshots)]
+    kinds = set(BY_QUOTA)
+    if entry.shop.included_snapshots:
+        kinds.discard(Kind.SNAPSHOT)
     after = [line for line in whole.lines if line.meter.kind in kinds]
     before = [line for line in whole.former_lines if line.meter.kind in kinds]
     return Quote(whole.month, after, before, usage=whole.usage)
@@ -191,6 +196,7 @@ def _settled(stored: messages.InstanceSpec) -> messages.InstanceSpec:
 
 
 async def _change_system(caller: Asker, queries: Queries, spec: messages.InstanceSpec, change: Change) -> None:
+    """Apply the change's reinstall, ISO files and rescue image to the spec, with the licences that they need."""
     system = await _system(caller, queries, change.image, change.isos, owner=spec.owner)
     if system.source or change.rebuild:
         spec.protected = False  # delete protection can be lifted, and does not affect the price

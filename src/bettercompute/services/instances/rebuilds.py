@@ -44,7 +44,7 @@ async def save_previous_spec(transaction: Transaction, held: Instance, *, asked:
     """
     stored_before, stored_asked = await _stored_specs(transaction, held.entry)
     is_unfinished = held.entry.rebuilding or changes.could_not_rebuild(held.entry, held.state, reason=held.reason)
-    if stored_before is None or not is_unfinished:
+    if stored_before is None or not is_unfinished:  # the usual case: there is no earlier rebuild to undo
         before = messages.InstanceSpec.FromString(held.entry.SerializeToString())
         # The guest has powered itself off, so a cancellation must not start it.
         if held.state is State.OFF:
@@ -75,7 +75,7 @@ async def cancel(transaction: Transaction, entry: messages.InstanceSpec, held: I
     may_have_erased = entry.erases_for == entry.rebuilds and not has_failed
     host_can_cancel = host_decides and entry.rebuilding and entry.made and not may_have_erased
     if entry.rebuild_cancelled or host_can_cancel:
-        entry.rebuild_cancelled = True
+        entry.rebuild_cancelled = True  # the host reports which disk it kept: see `finish_or_revert_from_report`
     else:
         changes.cancel_rebuild(entry, held.state, reason=held.reason, before=before, asked=asked)
         await instance_disks.end_rebuild(transaction, entry, was_cancelled=True)
@@ -88,7 +88,7 @@ async def finish_or_revert_from_report(
     """Return an instance after a report, with its rebuild finished or taken back if the report says so."""
     if not item.entry.rebuilding or item.entry.state == messages.INSTANCE_STATE_DELETED:
         return item
-    if rebuilds.has_lost_old_disk(item):
+    if rebuilds.has_lost_old_disk(item):  # the rebuild can no longer be cancelled
         spec, why = rebuilds.spec_after_rebuild(item), "it was rebuilt"
         await instance_disks.end_rebuild(transaction, spec, was_cancelled=False)
     elif rebuilds.was_cancelled(item):
@@ -103,7 +103,7 @@ async def finish_or_revert_from_report(
     )
     if spec.changed_at_ms == item.entry.changed_at_ms:  # the host has nothing new to confirm, so its report still holds
         return replace(item, entry=spec)
-    # `shrunk` makes the caller write the allocation again.
+    # `shrunk` makes `hosts` store the allocation again, with the sizes in the new spec.
     return Learned(entry=spec, adopted=item.adopted, usage=item.usage, shrunk=not spec.resizing)
 
 
@@ -147,8 +147,10 @@ async def _reverted_spec(transaction: Transaction, item: Learned) -> messages.In
             rebuilds.undo(spec, before=finished, asked=asked)
             licences.reset_to_finished_rebuild(spec, asked=asked)
             return spec
-        before = asked = None
-    rebuilds.undo(spec, before=before or rebuilds.extract_undo_fields(spec, rebuilds=rebuild_on_host), asked=asked)
+        before = asked = None  # the spec of that rebuild is unknown, and these two describe other disks
+    # Without a stored spec, keep the present fields, and only take the number of the host's rebuild.
+    restored = before or rebuilds.extract_undo_fields(spec, rebuilds=rebuild_on_host)
+    rebuilds.undo(spec, before=restored, asked=asked)
     # Without `asked`, the remaining disk's source is unknown. It may be a backup that ran under another instance id,
     # where cloud-init would run the user data again.
     if asked is None and await audit.has_had_another_cloud_init_id(transaction, spec.instance_id, name=spec.name):

@@ -70,7 +70,7 @@ async def rebuild(
     requested_system = await guest_systems.find(transaction, source, options, owner=owner)
     if volumes:
         _check_has_volumes_to_restore(source)
-    has_new_id = is_backup_of_another(source, instance.entry)
+    has_new_id = is_backup_of_another(source, instance.entry)  # cloud-init on that disk will see a new instance id
 
     async def edit(transaction: Transaction, spec: messages.InstanceSpec, held: Instance) -> None:
         changes.check_usable(spec, held.state)
@@ -99,7 +99,7 @@ async def rebuild(
         if source is None:
             await image_urls.refresh_urls(transaction, spec, held)
         await lifecycle.check_host_can_boot_image(transaction, spec, held, spec.image)
-        await _admit_download(transaction, spec, held, erase_first=erase_first)
+        await _authorize_download_and_erase(transaction, spec, held, erase_first=erase_first)
         if source is not None:
             if volumes:
                 await _restore_volumes(asker, transaction, spec, held, source)
@@ -158,11 +158,11 @@ def _reinstall(spec: messages.InstanceSpec, held: Instance, system: System, *, h
     is_renamed = spec.hostname != held.entry.hostname
     changes_cloud_init = has_user_data or is_renamed or spec.ssh_authorized_keys != held.entry.ssh_authorized_keys
     drafts.reinstall(spec, held.state, system, configures=changes_cloud_init)
-    origin = system.source
-    if changes_cloud_init and origin is not None and origin.backup_of == spec.instance_id:
+    source = system.source
+    if changes_cloud_init and source is not None and source.backup_of == spec.instance_id:
         raise refuse(
             Reason.BAD_REQUEST,
-            f"cloud-init installs no key, user data or host name on a disk that is restored from {origin.name}",
+            f"cloud-init installs no key, user data or host name on a disk that is restored from {source.name}",
             fix="leave them out, and change them in the guest, if need be after `instances password`",
             customer_fix="leave them out, and change them in the guest",
         )
@@ -179,6 +179,7 @@ def _audit_details(
     instance: Instance, requested: System, *, has_keys: bool, flags: Mapping[str, object]
 ) -> dict[str, Any]:
     """Return what the audit log says of the image and the keys, and each flag that is set."""
+    # Without a requested image, the present one is used again. Its URL has a backup's id if it is a streamed backup.
     is_restore = requested.image.backup_of if requested.image else backup_chains.id_in(instance.entry.image.url)
     details: dict[str, Any] = {"image": (requested.image or instance.entry.image).name, "new_ssh_keys": has_keys}
     return details | {key: True for key, value in {"restore": is_restore, **flags}.items() if value}
@@ -188,7 +189,7 @@ async def _check_new_password(
     queries: Queries,
     spec: messages.InstanceSpec,
     held: Instance,
-    origin: Image | None,
+    source: Image | None,
     *,
     shadow_hash: str,
     for_ssh: bool,
@@ -198,7 +199,7 @@ async def _check_new_password(
         raise refuse(Reason.BAD_REQUEST, "logging in to SSH with a password needs one: give a password")
     guest_systems.check_guest_reads_seed(spec)
     kept_guests.check_can_set_password(spec)
-    if spec.os == guest_options.WINDOWS or (origin is not None and origin.backup_of):
+    if spec.os == guest_options.WINDOWS or _is_backup(source):
         problem = "Windows and backups take no password with a rebuild"
         raise refuse(Reason.BAD_REQUEST, f"{problem}: leave it out, and set one when the system has booted")
     if for_ssh and not await relocation.claims(queries, held.node_id, capabilities.INSTANCE_SEED_OPTIONS):
@@ -213,7 +214,7 @@ async def _set_hostname(queries: Queries, spec: messages.InstanceSpec, held: Ins
         await relocation.check_claims(queries, held, capabilities.INSTANCE_SEED_OPTIONS, "cannot set a host name")
 
 
-async def _admit_download(
+async def _authorize_download_and_erase(
     transaction: Transaction, spec: messages.InstanceSpec, held: Instance, *, erase_first: bool
 ) -> None:
     """Authorize the host to download a streamed backup. `erase_first` is allowed only with such a backup."""
@@ -273,8 +274,8 @@ async def find_source_backup_or_template(
     fate = "removed"  # unless `images.usable` finds an image of that name
     with contextlib.suppress(Refused):
         found = await images.usable(queries, entry.image.name, owner=entry.owner, store=context.backup_store)
-        file = backup_store.file_of(found.url)
-        if found.url == entry.image.url or (file and file == backup_store.file_of(entry.image.url)):
+        found_file = backup_store.file_of(found.url)
+        if found.url == entry.image.url or (found_file and found_file == backup_store.file_of(entry.image.url)):
             return found
         fate = "replaced by another of that name"
     problem = f"instance {entry.name} was made from {entry.image.name}, which was {fate}"

@@ -96,6 +96,7 @@ async def write(
     for kind in RECORDS:
         if kind.before_write:
             await kind.before_write(transaction, batch)
+    # For each instance that this write neither starts nor stops: since when it has been running or stopped.
     steady = {
         item.entry.instance_id: since_ms
         for item in changed
@@ -107,7 +108,7 @@ async def write(
     for kind in RECORDS:
         if kind.after_write:
             await kind.after_write(transaction, batch)
-    if part_of is None:
+    if part_of is None:  # a migration's copy is not billed, and has no outages
         await _follow_billing(transaction, batch, items, hidden=hidden)
         await outages.record_changes(
             context, transaction, _outage_changes(batch, items, hidden=hidden, boot_id=boot_id)
@@ -139,11 +140,12 @@ async def _follow_billing(
     """Update traffic terms and intervals. `items` includes unchanged instances; `hidden` are migrations' copies."""
     before = batch.before
     # Besides the changed items, bill the guests that have run although their host has not confirmed their spec.
-    billable = {item.entry.instance_id: item for item in (*filter(metering.runs_unreported, items), *batch.items)}
+    running_unconfirmed = [item for item in items if metering.runs_unreported(item)]
+    billable = {item.entry.instance_id: item for item in (*running_unconfirmed, *batch.items)}
     visible = [item for key, item in billable.items() if key not in hidden]
     # Store the terms before the intervals. Otherwise an order that a database restore has lost would look like an old
     # order, because its intervals are backdated.
-    await traffic_periods.put_terms(transaction, _pool_terms_of_new_owners(visible, before))
+    await traffic_periods.put_terms(transaction, _empty_terms_after_transfers(visible, before))
     await traffic_periods.put_terms(transaction, [item.entry for item in visible if _has_traffic_terms(item, before)])
     await metering.follow(transaction, visible, node_id=batch.node_id, before=before)
 
@@ -239,7 +241,7 @@ def _steady_since_ms(item: Learned, old: Instance | None) -> int | None:
 def _is_restarted_by_host(item: Learned, old: Instance, new_state: State) -> bool:
     """Return whether the host starts the guest by itself, as after a crash or its own boot."""
     was_change_pending = old.state is not old.steady_state
-    if was_change_pending:
+    if was_change_pending:  # then only the time tells: the guest has started since the change was requested
         return item.since_ms > old.state_since_ms
     is_change_requested = item.entry.changed_at_ms != old.entry.changed_at_ms
     return new_state is not old.state and not is_change_requested
@@ -249,12 +251,14 @@ def _lost_if_given_up(item: Learned, stored: Instance | None) -> Learned:
     """Treat a given-up instance as if its host had confirmed that it is gone, so that a delete finishes at once."""
     if stored is None or not stored.given_up or stored.entry.allocation_id != item.entry.allocation_id:
         return item
-    if stored.awaits_host:
+    if stored.awaits_host:  # it may still run on an unknown host, so it keeps its stored status
         return replace(item, reported=stored.reported, reason=stored.reason, message=stored.message)
     return replace(item, reported=messages.INSTANCE_STATE_DELETED, reason=HOST_LOST, message=_LOST_MESSAGE)
 
 
-def _pool_terms_of_new_owners(items: Sequence[Learned], before: Mapping[str, Instance]) -> list[messages.InstanceSpec]:
+def _empty_terms_after_transfers(
+    items: Sequence[Learned], before: Mapping[str, Instance]
+) -> list[messages.InstanceSpec]:
     """Return empty traffic terms for each instance that was transferred without its order, to end that service.
 
     The spec itself cannot do that: after a database restore, it may already have the new service's reset day.

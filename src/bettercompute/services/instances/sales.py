@@ -120,6 +120,7 @@ async def initialize_settings(
     queries: Queries, entry: messages.InstanceSpec, plan: Plan, asked: Settings, order: Order, *, clone_of: str | None
 ) -> Settings:
     """Record the provider's part of a new instance. Return the limits and rules that follow from it and the plan."""
+    # A clone inherits the limits that staff have tightened on its original, but none that they have relaxed.
     if clone_of and (original := await instances.get(queries, clone_of)) is not None:
         entry.overrides.CopyFrom(
             overrides.overrides_stricter_than_plan(await overrides_of(queries, original.entry), plan)
@@ -169,10 +170,10 @@ async def switch_plan(
         plans.check_sizes_kept(entry, asked)
     elif drops_plan and ordered_by is not None:
         raise refuse(Reason.ACCESS_DENIED, "only support may leave an instance with no plan: choose a plan")
-    # Until an instance gets its first plan, all its settings are the provider's, and need no record.
+    # Until an instance gets its first plan, all its settings are the provider's, and `overrides` stays unset.
     has_had_plan = entry.plan or entry.HasField("overrides")
-    needs_record = has_new_plan or from_plan or (has_had_plan and (overridden or drops_plan))
-    if not needs_record:
+    must_update_overrides = has_new_plan or from_plan or (has_had_plan and (overridden or drops_plan))
+    if not must_update_overrides:
         return asked
     entry.overrides.CopyFrom(await overrides_of(queries, entry))
     new_plan = None
@@ -193,7 +194,8 @@ async def switch_plan(
         entry.disk_beyond_plan_bytes = 0
     if plan is None:
         return asked
-    return overrides.effective_settings(entry, plan, plans.settings_for(plan, asked) if has_new_plan else asked)
+    settings = plans.settings_for(plan, asked) if has_new_plan else asked  # a new plan also brings its sizes
+    return overrides.effective_settings(entry, plan, settings)
 
 
 async def check_or_end_optional_backups(
@@ -263,7 +265,7 @@ async def _assign_plan(
     keep_disk: bool,
     nat_with_public_plans: bool,
 ) -> Plan:
-    """Give a spec the version of a plan that is on sale, or refuse."""
+    """Give a spec the version of a plan that is on sale, or refuse. The returned plan has this instance's disk size."""
     plan = await catalog.find_plan(queries, name, ordered_by=ordered_by)
     disk_bytes = await _settle_disk(queries, spec, plan, keep_disk=keep_disk, is_customer=ordered_by is not None)
     plan = replace(plan, disk_bytes=disk_bytes)
@@ -275,8 +277,8 @@ async def _assign_plan(
     )
     label_keys = {requirement.key for requirement in plan.requirements}
     hosts = await capacity.hosts(queries, node_ids=[held.node_id], label_keys=label_keys) if label_keys else []
-    has_model = not plan.gpu_model or gpus.closest_name(held.gpu_model, [plan.gpu_model])
-    if not (has_model and all(placement.meets(host, plan.requirements) for host in hosts)):
+    gpu_model_matches = not plan.gpu_model or gpus.closest_name(held.gpu_model, [plan.gpu_model])
+    if not (gpu_model_matches and all(placement.meets(host, plan.requirements) for host in hosts)):
         raise refuse(
             Reason.NO_ROOM,
             f"plan {name} is for other hosts or GPUs than instance {spec.name} has on {held.node_id}: choose another "
@@ -300,7 +302,7 @@ async def _settle_disk(
     if extra_bytes and gets_sold_size and await shop_orders.is_billed(queries, spec):
         spec.disk_beyond_plan_bytes = extra_bytes
         return sold_bytes
-    if spec.disk_beyond_plan_bytes:
+    if spec.disk_beyond_plan_bytes:  # it already pays for space beyond its plan, so recompute that for the new plan
         bill_disk_beyond_plan(spec, plan)
     # A customer cannot keep a larger disk than it pays for. Otherwise it could upgrade for an hour, downgrade, and keep
     # the larger disk free.

@@ -89,9 +89,9 @@ def describe_billable_change(before: InstanceSpec, after: InstanceSpec) -> str:
     # `of_backup` returns all licences that the instance uses, on either disk during a rebuild.
     if unsold := sorted(set(licences.of_backup(after)).difference(licences.installable(before))):
         return f"get the licence {unsold[0]}"
-    changed_meters = meters_of(before, gpu_model="") ^ meters_of(after, gpu_model="")
+    changed_meters = meters_of(before, gpu_model="").symmetric_difference(meters_of(after, gpu_model=""))
     changed_kinds = {meter.kind for meter in changed_meters} - {*BY_QUOTA, Kind.LICENCE}
-    kind = next((kind for kind in Kind if kind in changed_kinds), None)
+    kind = next((kind for kind in Kind if kind in changed_kinds), None)  # of several, always name the same one
     return "" if kind is None else f"change its {_WORDS.get(kind, kind)}"
 
 
@@ -124,11 +124,11 @@ def note_who_changed_extras(entry: InstanceSpec, *, before: Mapping[str, int], i
     for name, total in extras_of(entry).items():
         if total == before[name]:
             continue
-        provider_amount = min(getattr(terms.provider_extras, name), before[name])
-        if is_provider:
-            sold = max(getattr(terms.sold_extras, name), before[name] - provider_amount)
-        else:
-            sold = max(total - provider_amount, 0)
+        former_from_provider = min(getattr(terms.provider_extras, name), before[name])
+        if is_provider:  # staff do not change what was sold
+            sold = max(getattr(terms.sold_extras, name), before[name] - former_from_provider)
+        else:  # the shop has sold all that the provider has not added
+            sold = max(total - former_from_provider, 0)
         for amounts, amount in ((terms.sold_extras, sold), (terms.provider_extras, max(total - sold, 0))):
             if amount != getattr(amounts, name):  # even assigning 0 would make the protobuf message present
                 setattr(amounts, name, amount)
@@ -163,12 +163,10 @@ async def check_may_buy_storage(queries: Queries, customer: Customer | None, ent
     if entry is not None and await is_billed(queries, entry):
         raise refusal(f"instance {entry.name}", "change its volumes")
     # `customer.plans` are the plans that it may order here. A shop's customers are known by their name prefix.
-    if (
-        customer is not None
-        and not customer.plans
-        and customer.name.startswith(await stored.list_customer_name_prefixes(queries))
-    ):
-        raise refusal("your account", "get more storage")
+    if customer is not None and not customer.plans:
+        shop_prefixes = await stored.list_customer_name_prefixes(queries)
+        if customer.name.startswith(shop_prefixes):
+            raise refusal("your account", "get more storage")
 
 
 def refusal(subject: str, change: str) -> Refused:

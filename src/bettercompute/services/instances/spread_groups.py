@@ -36,7 +36,7 @@ async def add(
     if name and not spread.is_name(name):
         fix = "use one line of up to 64 characters without a slash, and not the word none"
         raise refuse(Reason.BAD_REQUEST, f"{shown(name)} cannot be the name of a spread group", fix=fix)
-    await owners.admit(transaction, owner)
+    await owners.admit(transaction, owner)  # locks the customer, and refuses one who may get nothing new
     await stored.lock_owner(transaction, owner)
     taken = [existing.name for existing in await stored.page(transaction, owner=owner, page_size=GROUPS_MAX)]
     if name in taken:
@@ -105,12 +105,12 @@ async def join(queries: Queries, entry: InstanceSpec, name: str, *, node_id: str
 
 
 async def avoid_group_hosts(queries: Queries, entry: InstanceSpec, needed: Demand, *, is_down: bool = False) -> Demand:
-    """Keep an instance from the hosts of its group. If it `is_down`, a shared host is better than none."""
+    """Narrow `needed` to the hosts without another group member. A VM that `is_down` may share one if it must."""
     if not (group_id := entry.spread_group.group_id):
         return needed
-    taken = await stored.hosts(queries, group_id, without=entry.instance_id)
+    group_hosts = await stored.hosts(queries, group_id, without=entry.instance_id)
     may_share_host = entry.spread_group.soft or is_down
-    return replace(needed, spread=SpreadGroupPlacement(group_id, entry.instance_id, may_share_host, taken))
+    return replace(needed, spread=SpreadGroupPlacement(group_id, entry.instance_id, may_share_host, group_hosts))
 
 
 async def adopt(transaction: Transaction, entry: InstanceSpec) -> None:
