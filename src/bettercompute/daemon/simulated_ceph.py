@@ -68,7 +68,7 @@ class Client:
     image: str
     address: str
     known_writes: int
-    """The image's `writes` that the guest's memory reflects."""
+    """The image's `writes` when this guest last opened or wrote to it. A higher count there shows a second writer."""
     waiting: list[bytes] = field(default_factory=list)
     """The writes that have not landed yet."""
     silent_since_ms: int | None = None
@@ -151,25 +151,29 @@ class CephState:
 
     def watchers(self, image: str) -> list[str]:
         """Return the IP addresses of an image's watchers."""
-        return [client.address for client in self.clients.values() if client.image == image and self._watches(client)]
+        return [
+            client.address for client in self.clients.values() if client.image == image and self._is_watcher(client)
+        ]
 
     def advance(self, now_ms: int) -> None:
         """Let waiting writes land, and watchers time out."""
         self.now_ms = now_ms
         for name, client in list(self.clients.items()):
-            if not (client.ended or client.address in self.cut):
+            is_silent = client.ended or client.address in self.cut
+            if not is_silent:
                 client.silent_since_ms = None
             elif client.silent_since_ms is None:
                 client.silent_since_ms = now_ms
-            if client.ended and not self._watches(client):
+            if client.ended and not self._is_watcher(client):
                 del self.clients[name]
             elif client.waiting:
                 self._apply_writes(name, client)
 
-    def _watches(self, client: Client) -> bool:
-        """Return whether Ceph lists a client as a watcher. Its silence and its last renewal each time out, if set."""
-        is_heard = all(self.now_ms - ms < WATCH_MS for ms in (client.silent_since_ms, client.renewed_ms) if ms)
-        return is_heard and client.address not in self.blocklist
+    def _is_watcher(self, client: Client) -> bool:
+        """Return whether Ceph lists a client. It stops `WATCH_MS` after the client fell silent or was last renewed."""
+        timer_starts_ms = [ms for ms in (client.silent_since_ms, client.renewed_ms) if ms]
+        has_timed_out = any(self.now_ms - start_ms >= WATCH_MS for start_ms in timer_starts_ms)
+        return not has_timed_out and client.address not in self.blocklist
 
     def _apply_writes(self, name: str, client: Client) -> Written:
         if client.address in self.cut or self.stalled:

@@ -32,12 +32,12 @@ def facts_of(head: bytes, manifest: ImageManifest) -> messages.site.ImageFacts:
     elif not has_free_entry(head):
         flaw = f"its partition table has no free entry for {CIDATA}: take an image with a GPT"
     else:
+        is_known_to_adapt = manifest.why_small_sectors == ""  # None: the site agent has not checked that
         return messages.site.ImageFacts(
             sector_bytes=table.sector_bytes,
             boots_by_bios=table.has_boot_code,
             boots_by_uefi=manifest.efi_loader,
-            # `why_small_sectors` says why the image needs 512-byte sectors. Empty: it does not. None: unknown.
-            adapts_to_large_sectors=manifest.why_small_sectors == "",
+            adapts_to_large_sectors=is_known_to_adapt,
             why_not_adapted=manifest.why_small_sectors or "",
             partition_uuids=[partition.uuid for partition in table.partitions[:_PARTITIONS_MAX] if partition.uuid],
         )

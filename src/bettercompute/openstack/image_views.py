@@ -106,16 +106,17 @@ def view(cloud: Cloud, image: ImageShape, prices: PricesShape | None) -> Json:
     if prices and image.licences:
         fee = sum(Decimal(prices.licences.get(licence, 0)) for licence in image.licences)
         properties["licence_fee"] = f"{fee} {prices.currency} a month for each server"
-    return _non_empty(properties) | pins.metadata_in(image.labels) | fields_of(cloud, image)
+    customer_properties = pins.metadata_in(image.labels)
+    return _non_empty(properties) | customer_properties | fields_of(cloud, image)
 
 
 def fields_of(cloud: Cloud, image: ImageShape) -> Json:
     """Return the fields of an image that a customer's properties cannot override."""
+    disk_gib = ((image.disk_bytes or 0) + GIB - 1) // GIB
     fields = minimal_view(cloud, image.name, title=image.title, status="active", created_at=image.created_at) | {
         "disk_format": image.format,
         "size": image.size_bytes,
-        # The image's disk size, rounded up to GiB, unless a client has set a higher minimum.
-        "min_disk": max(-(-(image.disk_bytes or 0) // GIB), minimum(image, "min_disk")),
+        "min_disk": max(disk_gib, minimum(image, "min_disk")),
         "min_ram": minimum(image, "min_ram"),
         "os_hidden": is_hidden(image),
         "tags": tags.from_labels(image.labels),

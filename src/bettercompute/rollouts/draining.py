@@ -77,7 +77,7 @@ class Facts:
     awaits_memory: bool = False
     """The obstacle is memory that may only be reserved for guests which have just arrived."""
     reboot_wait_ms: int = 0
-    """The value of `reboot_wait_ms` for its command. It extends the time that the node has to return."""
+    """How long to wait for a reboot that its command may have scheduled. The node has that much longer to return."""
     unproven: str = ""
     """Why no check since the command has proved that the node can run guests. Empty: proved, or not needed."""
     shares_machine: bool = False
@@ -121,6 +121,7 @@ def next_step(facts: Facts) -> Step:
     """Return the next step of a node's turn."""
     if facts.phase is Phase.RETURNING:
         return _next_step_after_command(facts)
+    # The node is draining. `cancelled`, `held` and `customers` are sentences, and empty if they do not apply.
     if facts.cancelled:
         return EndWorkflow(WorkflowState.CANCELLED, "cancelled", facts.cancelled, cancel=True)
     if facts.is_enabled:
@@ -130,7 +131,8 @@ def next_step(facts: Facts) -> Step:
     if facts.held:
         return Hold(f"the host is disabled, and {facts.held}")
     if not facts.is_present:
-        if facts.is_overdue and max(facts.offline_ms, facts.waited_ms) >= _RECONNECT_MS:
+        absent_ms = max(facts.offline_ms, facts.waited_ms)  # a connected host that does not report is absent too
+        if facts.is_overdue and absent_ms >= _RECONNECT_MS:
             return _failed("away", "the node was still unavailable at the rollout's deadline")
         return Hold("the node is offline, or has not reported its guests")
     if facts.shares_machine:
@@ -184,9 +186,11 @@ def _next_step_of_drain(facts: Facts) -> Step:
         return Drain(f"its guests are migrating away: {facts.guests} left")
     if not facts.guests:
         return Send()
+    # Guests are left, and none of them can be migrated now.
     if facts.others_progress:
         return Drain(f"it waits for the rollout's other hosts: {facts.obstacle}")
-    if facts.waited_ms < (_SETTLING_MS if facts.awaits_memory else _STUCK_MS):
+    stuck_limit_ms = _SETTLING_MS if facts.awaits_memory else _STUCK_MS
+    if facts.waited_ms < stuck_limit_ms:
         return Stuck(facts.obstacle)
     other_hosts_hint = (
         "the rollout has disabled other hosts too, which `rollouts cancel` and --max-concurrency 1 avoid; "

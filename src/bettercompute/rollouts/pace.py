@@ -72,7 +72,7 @@ class Pace:
     failures_max: int
     """The rollout halts when more nodes than this have failed."""
     canaries: int = 0
-    """How many nodes go first."""
+    """How many nodes go first. 0: there is no canary phase, or a follower's has ended."""
     canaries_named: bool = False
     """A selector chose the canaries, so no other node can replace one."""
     soak_ms: int = 0
@@ -229,6 +229,7 @@ def _decide_idle_follower(pace: Pace, progress: RolloutProgress, *, now_ms: int)
 
 
 def _wait_for_slot(progress: RolloutProgress) -> WaitToStart:
+    """Say which nodes keep the slots: pausing ones, running ones, or those that went offline after their change."""
     if progress.resting:
         return WaitToStart(WaitsFor.PAUSE, progress.pause_ends_ms)
     return WaitToStart(WaitsFor.ROOM if progress.running else WaitsFor.CHANGED_NODES)
@@ -238,10 +239,12 @@ def _decide_canary_phase(pace: Pace, progress: RolloutProgress, *, free_slots: i
     """Return the next step of the canary phase, or None if the other nodes may follow."""
     if progress.canaries_ready and free_slots > 0:
         return StartNodes(min(free_slots, progress.canaries_ready), canaries_only=True)
-    if free_slots <= 0 and not progress.running and progress.canaries_waiting:
+    finished_nodes_keep_all_slots = free_slots <= 0 and not progress.running
+    if finished_nodes_keep_all_slots and progress.canaries_waiting:
         return _wait_for_slot(progress)
     if progress.canaries_ready or progress.canaries_running:
         return WaitToStart(WaitsFor.CANARIES)
+    # No canary runs or can start now. Those that still wait, such as offline ones, do not hold up the soak.
     if not progress.canaries_good:
         return _decide_without_good_canary(pace, progress)
     soak_ends_ms = progress.last_canary_ended_at_ms + pace.soak_ms
@@ -251,6 +254,7 @@ def _decide_canary_phase(pace: Pace, progress: RolloutProgress, *, free_slots: i
     if progress.past_canaries:
         return None
     if not progress.canaries_lost:
+        # The canaries' pause must end first, even if other slots are free.
         return _wait_for_slot(progress) if progress.resting else None
     # A canary has disconnected since its change. The other nodes wait for a while to see whether it comes back.
     if now_ms < soak_ends_ms + CANARY_RETURN_MS:

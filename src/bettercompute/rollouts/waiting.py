@@ -113,8 +113,9 @@ def _reason(rollout: RolloutSnapshot, node: NodeSnapshot) -> NodeWaitsFor:
         return NodeWaitsFor.OTHER_WORKFLOW
     if waits_for is WaitsFor.CEPH:
         return NodeWaitsFor.CEPH
-    if waits_for in _KEPT_SLOTS or (waits_for in {WaitsFor.CANARIES, WaitsFor.SOAK} and not node.canary):
-        return NodeWaitsFor(waits_for.value)
+    waits_behind_canaries = waits_for in {WaitsFor.CANARIES, WaitsFor.SOAK} and not node.canary
+    if waits_for in _KEPT_SLOTS or waits_behind_canaries:
+        return NodeWaitsFor(waits_for.value)  # both enums spell these reasons alike
     return NodeWaitsFor.ROOM
 
 

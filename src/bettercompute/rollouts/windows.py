@@ -56,7 +56,7 @@ def parse_window(text: str) -> Window:
     if found is None:
         raise _invalid_window(text, f"write days, hours and a time zone, as in {_EXAMPLE}")
     start, end = (_minutes(found[name], text) for name in ("start", "end"))
-    if start in (end, DAY_MINUTES):
+    if start in (end, DAY_MINUTES):  # as in 02:00-02:00 or 24:00-05:00
         raise _invalid_window(text, "it never opens; a whole day is 00:00-24:00")
     return Window(days=_days(found["days"], text), start=start, end=end, zone=_zone(found["zone"] or "UTC", text))
 
@@ -112,8 +112,9 @@ def _next_boundary(window: Window, moment: datetime) -> datetime:
     )
     whole_day = timedelta(days=1)
     boundaries = [timedelta(minutes=minutes) for minutes in (0, window.start, window.end)]
-    # The time until each boundary comes next. A boundary that is exactly now comes next in a whole day.
-    next_boundary = moment + min((boundary - since_midnight) % whole_day or whole_day for boundary in boundaries)
+    # A boundary that is exactly now comes next in a whole day.
+    waits = [(boundary - since_midnight) % whole_day or whole_day for boundary in boundaries]
+    next_boundary = moment + min(waits)
     return _clock_change(zone, moment, next_boundary) or next_boundary
 
 
@@ -153,7 +154,8 @@ def _days(names: str | None, text: str) -> frozenset[int]:
         first, _, last = (name.strip() for name in part.partition("-"))
         begin, end = _day(first, text), _day(last or first, text)
         # A range may wrap around the end of the week, as in Fri-Mon.
-        days |= {(begin + step) % len(DAYS) for step in range((end - begin) % len(DAYS) + 1)}
+        day_count = (end - begin) % len(DAYS) + 1
+        days |= {(begin + step) % len(DAYS) for step in range(day_count)}
     return frozenset(days)
 
 

@@ -193,7 +193,10 @@ def _state_of_part(part: str, state: messages.SectionState | None) -> messages.S
 
 
 def overdue_after_ms(*, timeout_ms: int, held: bool) -> int:
-    """Return how long a command may stay unfinished before the controller checks it. `held`: it is pre-approved."""
+    """Return how long a command may stay unfinished before the controller checks it.
+
+    A pre-approved (`held`) command does not expire with its turn, so the controller checks early whether it was sent.
+    """
     return SENT_WITHIN_MS if held else SENT_WITHIN_MS + timeout_ms + ANSWER_GRACE_MS
 
 
@@ -209,19 +212,21 @@ def next_step(workflow_type: WorkflowType, status: WorkflowSnapshot) -> Step:
 def _proves_nothing(rules: Rules, step: Step) -> bool:
     """Return whether superseded work has ended without a result of its own. A real failure still counts."""
     if not isinstance(step, EndWorkflow):
+        # Running work is waited for, but work that never started gets no further attempt.
         return isinstance(step, Requeue)
     # The node's report may be about the newer value, so it does not prove that this rollout's value was applied.
     return step.reason == "cancelled" or (rules.reads_report and step.state != WorkflowState.FAILED)
 
 
 def _after_command(status: WorkflowSnapshot) -> Step:
+    """Decide a workflow by the state of its command."""
     command = status.command
     if command is None:
         return EndWorkflow(WorkflowState.FAILED, "command-gone", "its command no longer exists")
     if command.state is CommandState.SUCCEEDED:
         return EndWorkflow(WorkflowState.SUCCEEDED)
-    # In both cases the command never started: it expired before the node accepted it, or it arrived too late.
-    if (command.state is CommandState.EXPIRED or command.reason == TOO_LATE) and not command.held:
+    never_started = command.state is CommandState.EXPIRED or command.reason == TOO_LATE
+    if never_started and not command.held:
         return _after_missed_turn(status, cancel=False)
     # A pre-approved command cannot be replaced by a new one, so its turn is missed if it is not sent in time.
     if command.state is CommandState.PENDING and command.held:
@@ -229,7 +234,7 @@ def _after_command(status: WorkflowSnapshot) -> Step:
             return Wait()
         return _after_missed_turn(status, cancel=True)
     if command.state in IN_FLIGHT or command.state is CommandState.PENDING:
-        return _after_silence(status)
+        return _wait_for_result(status)
     if command.state is CommandState.CANCELLED:
         return EndWorkflow(WorkflowState.FAILED, "cancelled", command.message)
     return EndWorkflow(WorkflowState.FAILED, command.reason or command.state.name.lower(), command.message)
@@ -241,7 +246,7 @@ def _after_missed_turn(status: WorkflowSnapshot, *, cancel: bool) -> Step:
     return EndWorkflow(WorkflowState.FAILED, "not-taken", "the node did not accept the command in any attempt", cancel)
 
 
-def _after_silence(status: WorkflowSnapshot) -> Step:
+def _wait_for_result(status: WorkflowSnapshot) -> Step:
     if status.now_ms < status.started_at_ms + overdue_after_ms(timeout_ms=status.timeout_ms, held=False):
         return Wait()
     return EndWorkflow(

@@ -70,7 +70,7 @@ CANARIES_MAX: Final = 20_000
 """Each step of a rollout reads all its canaries."""
 
 _NO_CANARY: Final = frozenset({"", "0", "0%"})
-_COUNT_OR_PERCENT = re.compile(r"(\d{1,6})\s*(%?)", re.ASCII)
+_COUNT_OR_PERCENT = re.compile(r"(?P<number>\d{1,6})\s*(?P<percent>%?)", re.ASCII)
 _NAMED_IN_AUDIT_MAX: Final = 3
 
 
@@ -159,7 +159,8 @@ async def resume(
             raise refuse(Reason.CONFLICT, f"a newer release has begun rollout {rollout_id}: resume it through that one")
         operator = Operator(name=asked_by, login=login, admin=admin)
         await WORK[rollout.type].check_may_resume(transaction, rollout, operator)
-        if rollout.state not in OPEN and not (retry_failed and rollout.state == RolloutState.FAILED):
+        reopens_failed_rollout = retry_failed and rollout.state == RolloutState.FAILED
+        if rollout.state not in OPEN and not reopens_failed_rollout:
             fix = "; --retry-failed retries the failed nodes" if rollout.state == RolloutState.FAILED else ""
             raise refuse(Reason.CONFLICT, f"rollout {rollout_id} is over: it is {rollout.state}{fix}")
         if retry_failed and rollout.held:
@@ -174,7 +175,7 @@ async def resume(
         # the pace.
         is_converted_by_creator = is_converted_batch and asked_by == rollout.created_by
         binding = await approved_pace.is_binding(transaction, rollout) and not is_converted_by_creator
-        limits = await _set_limits(
+        limits = await _set_limits_and_deadline(
             transaction, rollout, max_concurrency=max_concurrency, max_failures=max_failures, binding=binding
         )
         if retry_failed:
@@ -233,22 +234,26 @@ async def exclude(context: ServiceContext, *, rollout_id: str, node_id: str, ask
             await cancel_commands(context, transaction, held_ids, asked_by=asked_by, why=message)
         elif state == WorkflowState.FAILED:
             await rollouts.stop_retrying(transaction, workflow_id=workflow_id)
-        elif state != WorkflowState.SUCCEEDED:  # the branches below are for a node that has succeeded
+        elif state == WorkflowState.SUCCEEDED:
+            await _stop_watching(transaction, rollout, node_id=node_id, workflow_id=workflow_id)
+        else:
             fix = ""
             if state == WorkflowState.RUNNING and rollout.type in ON_MACHINES:
                 fix = f": `better-compute machines cancel {node_id}` stops it"
             elif state == WorkflowState.RUNNING and command_id:
                 fix = f": `better-compute commands cancel {command_id}` stops it"
             raise refuse(Reason.CONFLICT, f"node {node_id} cannot be excluded, because its state is {state}{fix}")
-        elif await approved_pace.is_binding(transaction, rollout):
-            raise refuse(
-                Reason.CONFLICT,
-                f"approvers rely on the watch of node {node_id}: cancel the rollout, and begin one for the other nodes",
-            )
-        else:
-            await rollouts.stop_watching(transaction, workflow_id=workflow_id)
         await rollouts.touch(transaction, rollout_id=rollout_id)
         await _audit(context, transaction, "rollout.exclude", rollout_id, asked_by, {"node": node_id})
+
+
+async def _stop_watching(transaction: Transaction, rollout: StoredRollout, *, node_id: str, workflow_id: str) -> None:
+    if await approved_pace.is_binding(transaction, rollout):
+        raise refuse(
+            Reason.CONFLICT,
+            f"approvers rely on the watch of node {node_id}: cancel the rollout, and begin one for the other nodes",
+        )
+    await rollouts.stop_watching(transaction, workflow_id=workflow_id)
 
 
 async def _stop_draining(transaction: Transaction, rollout: StoredRollout, node_id: str) -> bool:
@@ -261,6 +266,7 @@ async def _stop_draining(transaction: Transaction, rollout: StoredRollout, node_
         return False
     await capacity.lock(transaction, node_ids=[node_id])
     drain = await drains.get(transaction, node_id)
+    # A drain with another start time is not this rollout's, and goes on.
     if drain is not None and drain.since_ms == data.get("drain_since_ms"):
         await drains.end(transaction, node_id, drain)
     return True
@@ -348,11 +354,12 @@ async def cancel_waiting(
 def parse_count_or_percent(text: str, total: int, *, name: str) -> int:
     """Parse a count such as `10`, or a percentage of `total` such as `25%`, rounded down."""
     match = _COUNT_OR_PERCENT.fullmatch(text.strip())
-    if match is None or (match[2] and int(match[1]) > 100):
+    if match is None or (match["percent"] and int(match["number"]) > 100):
         raise refuse(
             Reason.BAD_REQUEST, f"{name} {shown(text)}: write a number, such as 10, or a percentage, such as 25%"
         )
-    return int(match[1]) * total // 100 if match[2] else int(match[1])
+    number = int(match["number"])
+    return number * total // 100 if match["percent"] else number
 
 
 async def _check_running_limit(transaction: Transaction) -> None:
@@ -395,7 +402,8 @@ async def begin_within(context: ServiceContext, transaction: Transaction, reques
     older = await work.lock_older(transaction, request)
     plan = await work.plan(context, transaction, request)
     if plan.needs_approval:
-        approved_pace.check_approvable(len(plan.nodes) - len(plan.unchanged) - len(plan.occupied))
+        skipped_count = len(plan.unchanged) + len(plan.occupied)
+        approved_pace.check_approvable(len(plan.nodes) - skipped_count)
     now_ms = await controller_runs.now_ms(transaction)
     not_after_in_ms = _offline_wait_ms(request)
     _check_window(request, timeout_ms=plan.timeout_ms, now_ms=now_ms)
@@ -435,6 +443,7 @@ async def begin_within(context: ServiceContext, transaction: Transaction, reques
         why=request.why,
         created_by=request.asked_by,
     )
+    # Store the rollout with its first page of workflows, and then the other pages.
     node_pages = [plan.nodes] if plan.machines else rollouts.pages_of(plan.nodes)  # machines need a single page
     pages = (
         [
@@ -613,7 +622,7 @@ async def _canaries(transaction: Transaction, request: RolloutRequest, plan: Pla
     return len(canary_ids), canary_ids
 
 
-async def _set_limits(
+async def _set_limits_and_deadline(
     transaction: Transaction,
     rollout: StoredRollout,
     *,

@@ -53,7 +53,7 @@ class StorageAgent:
         self._clock = clock
         self._keeps_trash = keeps_trash
         self._fences = fences.Fences(clock, per_hour=lambda: settings().fences_per_hour)
-        self._running: Counter[int] = Counter()
+        self._running_by_lane: Counter[int] = Counter()
         self._stalled_lanes: set[int] = set()
         self._pools_emptying_trash: set[str] = set()
         self._pools_being_checked: set[str] = set()
@@ -62,16 +62,16 @@ class StorageAgent:
         """Return a command's result; raises `HandlerFailed`."""
         lane = KINDS[kind].lane
         # While Ceph stalls, half of each lane stays free for bcd's other commands.
-        if lane in self._stalled_lanes and self._running[lane] >= _CREDITS[lane] // 2:
+        if lane in self._stalled_lanes and self._running_by_lane[lane] >= _CREDITS[lane] // 2:
             raise CephTimeout("Ceph does not answer, and other commands wait for it already")
-        self._running[lane] += 1
+        self._running_by_lane[lane] += 1
         try:
             result = await self._retry_on_conflict(kind, payload, cluster)
         except CephTimeout:
             self._stalled_lanes.add(lane)
             raise
         finally:
-            self._running[lane] -= 1
+            self._running_by_lane[lane] -= 1
         self._stalled_lanes.discard(lane)
         return result
 
@@ -95,7 +95,8 @@ class StorageAgent:
         try:
             await _verify_cluster(cluster, payload.pool)
         except HandlerFailed:
-            # A fence needs an unbroken series of checks that the host has no image open. This check has failed.
+            # A host is fenced only after several checks in a row have found that it has no image open. This command
+            # could not check, so the series starts again.
             self._fences.reset_watcher_checks(payload)
             raise
         if kind == STORAGE_UNFENCE_KIND:
@@ -118,9 +119,10 @@ class StorageAgent:
             up_osd_addresses=pool.up_osd_addresses,
             fences=await fences.list_and_reapply_fences(cluster),
         )
-        # `seal_to` is the public key that encrypts the probes' keys. Without it, the probes stay as they are.
-        if payload.seal_to and pool.fullness != "full":
-            await probes.converge(cluster, payload, result)
+        can_encrypt_probe_keys = bool(payload.seal_to)
+        if can_encrypt_probe_keys and pool.fullness != "full":
+            await probes.converge(cluster, payload, result)  # adds the probes to `result`
+        # A request either reads one page of the pool's disks, or is the regular poll, which also empties the trash.
         if payload.lists_disks:
             page = await cluster.scan(DISKS, after=DISKS + payload.after_disk_id, limit=_PAGE_RECORDS + 1)
             texts = list(page.values())[:_PAGE_RECORDS]  # one more was read, only to learn whether a page follows

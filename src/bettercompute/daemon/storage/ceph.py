@@ -30,7 +30,7 @@ _REMOVAL_TIMEOUT_MS: Final = 30 * 60_000
 # for their objects for `_LISTING_MS`, and if that is not enough, removes objects by name for `_REMOVING_MS`.
 _LISTING_MS: Final = 60_000
 _REMOVING_MS: Final = 5 * 60_000
-_SEARCH_MS: Final = 2 * 60_000
+_CLONE_SEARCH_TIMEOUT_MS: Final = 2 * 60_000
 # Ceph's default `nearfull` ratio for OSDs.
 _NEAR_QUOTA_PERCENT: Final = 85
 _ATTACKS: Final = {"read": "read another disk", "blocklist": "blocklist another host"}
@@ -51,6 +51,7 @@ class CephCluster:
         reply = await self.programs.call("describe")
         address_lists = [monitor["public_addrs"]["addrvec"] for monitor in reply["mon dump"]["mons"]]
         osds = reply["osd dump"]["osds"]
+        # Images may keep their data in a second Ceph pool, such as an erasure-coded one. Either pool can be full.
         names = {self.programs.pool, reply["data pool"]}
         pools = {name: _pool_in(reply["osd dump"], name) for name in names}
         flags = {flag for pool in pools.values() for flag in pool["flags_names"].split(",")}
@@ -59,14 +60,9 @@ class CephCluster:
         usage = usage_by_pool.get(reply["data pool"], {})
         if any(_is_near_quota(pool, usage_by_pool.get(name, {})) for name, pool in pools.items()):
             flags.add("nearfull")
-        versions = re.findall(r"version (\d+)\.(\d+)\.(\d+)", " ".join(reply["mon versions"]))
-        oldest_version = min(versions, key=lambda parts: [int(part) for part in parts], default=())
         return PoolDescription(
-            # Each monitor's address for the protocol v2, or its first address if it has none.
-            monitors=tuple(
-                max(addresses, key=lambda each: each["type"] == "v2")["addr"] for addresses in address_lists
-            ),
-            ceph_version=".".join(oldest_version),
+            monitors=tuple(map(_preferred_address, address_lists)),
+            ceph_version=_oldest_version(reply["mon versions"]),
             osds=len(osds),
             used_bytes=usage.get("stored", 0),
             available_bytes=_available_bytes(pools[reply["data pool"]], usage),
@@ -90,14 +86,14 @@ class CephCluster:
         # This key is not tied to an IP address, because an agent may reach each Ceph daemon from a different one. The
         # hosts' probes test keys that are tied to an address.
         login = Login(user, await self.grant(Grant(user=user, image=own, address="")))
-        data = await self.programs.call("data_of", image_id=own.id)
+        own_pool = (await self.programs.call("data_of", image_id=own.id))["pool"]
         try:
             own_prefix = (await self.programs.call("find_image", name=own.name))["prefix"]
             other_pool = (await self.programs.call("data_of", image_id=other.id))["pool"]
             allowed = await self.programs.call(
                 "attempt",
                 login=login,
-                own=[data["pool"], own_prefix],
+                own=[own_pool, own_prefix],
                 other_id=other.id,
                 snapshot=[other_pool, snapshot_number],
             )
@@ -109,7 +105,7 @@ class CephCluster:
             mon_host=await self.programs.call("configured_monitors"),
             config=str(self.programs.settings.config),
         )
-        return [*warnings, *_key_checks(allowed, data_pool=data["pool"])]
+        return [*warnings, *_key_checks(allowed, data_pool=own_pool)]
 
     async def read(self, names: Collection[str]) -> dict[str, str]:
         """Return these records by name. A missing one is the empty string."""
@@ -161,13 +157,18 @@ class CephCluster:
             raise failure(outcome)
 
     async def find_dependents(self, images: Collection[Image]) -> dict[Image, str]:
-        """Search the whole cluster, but only for images that seem cloned. If the search fails, only those stay."""
+        """Return the images that a clone or an `rbd migration` still needs, each with the reason.
+
+        The search covers the whole cluster, so it runs only for suspect images. If it fails, they all count as needed.
+        """
         by_id = {image.id: image for image in images}
-        suspects = await self.programs.call("may_have_dependents", image_ids=list(by_id), timeout_ms=_SEARCH_MS)
+        suspects = await self.programs.call(
+            "may_have_dependents", image_ids=list(by_id), timeout_ms=_CLONE_SEARCH_TIMEOUT_MS
+        )
         if not suspects:
             return {}
         try:
-            found = await self.programs.call("find_dependents", image_ids=suspects, timeout_ms=_SEARCH_MS)
+            found = await self.programs.call("find_dependents", image_ids=suspects, timeout_ms=_CLONE_SEARCH_TIMEOUT_MS)
         except HandlerFailed as error:
             found = dict.fromkeys(suspects, f"the search for its clones has failed: {error.message}")
         return {by_id[image_id]: why for image_id, why in found.items()}
@@ -261,7 +262,10 @@ class CephCluster:
     async def _remove(
         self, images: Mapping[Image, Collection[int]], *, sizes_bytes: Mapping[Image, int], listing_ms: int
     ) -> None:
-        """Remove images, each with its snapshot numbers. An image that is not in `sizes_bytes` has never had data."""
+        """Remove images, each with its snapshot numbers.
+
+        An image that is not in `sizes_bytes` has never had data. `listing_ms=0` skips the listing of the pool.
+        """
         listed = [
             {
                 "name": image.name,
@@ -309,6 +313,17 @@ def _key_check(name: str, has_passed: bool, problem: str) -> messages.HostCheck:
     return messages.HostCheck(
         name=f"key-{name}", outcome="failed", reason="key-unfit", message=f"a host's key {problem}"
     )
+
+
+def _preferred_address(addresses: list[dict[str, str]]) -> str:
+    """Return a monitor's address for the protocol v2, or its first address if it has none."""
+    return max(addresses, key=lambda address: address["type"] == "v2")["addr"]
+
+
+def _oldest_version(banners: Collection[str]) -> str:
+    """Return the lowest version number in texts such as `ceph version 18.2.7 ...`."""
+    versions = re.findall(r"version (\d+)\.(\d+)\.(\d+)", " ".join(banners))
+    return ".".join(min(versions, key=lambda parts: [int(part) for part in parts], default=()))
 
 
 def _is_near_quota(pool: Mapping[str, Any], usage: Mapping[str, int]) -> bool:

@@ -49,7 +49,7 @@ async def converge(
     stored = await cluster.read({DISKS + wanted.disk_id, SNAPSHOTS + wanted.disk_id, *fence_names})
     snapshots_record = stored.pop(SNAPSHOTS + wanted.disk_id)
     change = _DiskUpdate(cluster, payload.pool, wanted, stored)
-    record = records.parse_disk(stored[change.name])
+    record = records.parse_disk(stored[change.record_name])
     _check_against_record(record, wanted)
     is_deleted_before_creation = wanted.deleted and not record.disk_id and not _live(wanted.holders)
     if record.removed or is_deleted_before_creation:
@@ -62,13 +62,14 @@ async def converge(
             cluster, image, wanted, snapshots_record, now_ms=now_ms, keeps_trash=keeps_trash
         )
     change.check_not_fenced()
-    await change.check_closed(record)
-    leftover_users = await change.check_keys(record)
+    await change.check_leaving_holders_closed(record)
+    leftover_users = await change.check_for_unknown_keys(record)
 
     claim = _new_claim(record, wanted, now_ms=now_ms)
     if not await change.write(claim):
         raise RecordConflict
-    for user in sorted({*leftover_users, *(holder.user for holder in wanted.holders if holder.released)}):
+    released_users = {holder.user for holder in wanted.holders if holder.released}
+    for user in sorted(leftover_users | released_users):
         await cluster.revoke(user)
     # After a migration, replace the agents' key too, so that no key of the disk predates the migration.
     ends_migration = 0 < len(_live(wanted.holders)) < len(_live(record.holders))
@@ -107,13 +108,13 @@ class _DiskUpdate:
     """The records of the disk and of its holders' fences, as this attempt has read or written them."""
 
     @property
-    def name(self) -> str:
+    def record_name(self) -> str:
         return DISKS + self.wanted.disk_id
 
     async def write(self, disk: messages.StorageDisk) -> bool:
         """Store the disk's record and update the trash index. Return False if a record in `stored` has changed."""
-        before = records.parse_disk(self.stored[self.name])
-        changes = {self.name: records.serialize_disk(disk)}
+        before = records.parse_disk(self.stored[self.record_name])
+        changes = {self.record_name: records.serialize_disk(disk)}
         if before.deleted_at_ms != disk.deleted_at_ms and not disk.removed:
             if before.deleted_at_ms:
                 changes[records.trash_name(before)] = ""  # an empty text deletes a record
@@ -121,7 +122,7 @@ class _DiskUpdate:
                 changes[records.trash_name(disk)] = disk.disk_id
         is_written = await self.cluster.commit(changes, expected=self.stored)
         if is_written:
-            self.stored[self.name] = changes[self.name]
+            self.stored[self.record_name] = changes[self.record_name]
         return is_written
 
     async def confirm_removed(self, record: messages.StorageDisk, *, now_ms: int) -> messages.StorageDiskResult:
@@ -138,12 +139,13 @@ class _DiskUpdate:
             if _fence_state(self.stored, holder) is not FenceState.LIFTED:
                 raise HandlerFailed("fenced", f"{holder.node_id} is fenced, so it gets no key until that is lifted")
 
-    async def check_closed(self, record: messages.StorageDisk) -> None:
+    async def check_leaving_holders_closed(self, record: messages.StorageDisk) -> None:
         """Refuse to release a holder that may still write. Deleting its key would not stop that."""
         already_released = {holder.user for holder in record.holders if holder.released}
         # Ceph knows watchers by address, so it cannot tell a leaving holder from one that stays on the same host.
         staying_users = {holder.user for holder in _live(self.wanted.holders)}
         staying_addresses = {holder.address for holder in record.holders if holder.user in staying_users}
+        # A fenced host cannot write any more, so it needs no check.
         leaving = [
             holder
             for holder in self.wanted.holders
@@ -156,8 +158,11 @@ class _DiskUpdate:
                 if holder.address in watchers:
                     raise HandlerFailed("still-open", f"Ceph shows that {holder.node_id} still has the disk open")
 
-    async def check_keys(self, record: messages.StorageDisk) -> set[str]:
-        """Refuse a new key while Ceph has an unknown one. Return the released users whose keys still exist."""
+    async def check_for_unknown_keys(self, record: messages.StorageDisk) -> set[str]:
+        """Refuse a new holder while Ceph has a key to the disk that neither the record nor the command lists.
+
+        Return the users whose keys must be deleted: they were released, but a late command has made their keys again.
+        """
         recorded = {holder.user for holder in record.holders}
         if all(holder.user in recorded for holder in _live(self.wanted.holders)):
             return set()
@@ -174,17 +179,16 @@ class _DiskUpdate:
         size_bytes = self.wanted.size_bytes
         if not claim.image_id:
             # An earlier attempt may have made it already, with the size that was recorded then.
-            claim.image_id = (
-                await self.cluster.create_image(records.image_name(claim), size_bytes=claim.size_bytes)
-            ).id
+            image = await self.cluster.create_image(records.image_name(claim), size_bytes=claim.size_bytes)
+            claim.image_id = image.id
         if size_bytes > claim.size_bytes and not self.wanted.deleted:
             await self.cluster.grow_image(records.image_of(self.pool, claim), size_bytes=size_bytes)
             claim.size_bytes = size_bytes
 
     async def revoke_late_keys(self) -> None:
         """Delete the keys that a release or a fence has missed, because this attempt made them too late."""
-        stored = await self.cluster.read(self.stored)
-        holders = {holder.user for holder in _live(records.parse_disk(stored[self.name]).holders)}
+        stored = await self.cluster.read(self.stored)  # reads the same records again
+        holders = {holder.user for holder in _live(records.parse_disk(stored[self.record_name]).holders)}
         for holder in _live(self.wanted.holders):
             if holder.user not in holders or _fence_state(stored, holder) is not FenceState.LIFTED:
                 await self.cluster.revoke(holder.user)

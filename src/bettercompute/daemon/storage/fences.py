@@ -33,7 +33,7 @@ __all__: list[str] = []
 DEFAULT_NO_WATCHER_MS: Final = 60_000
 """How long a host must have had no watcher, if the command names no time, as in release 0.4.0."""
 # After a longer gap, an earlier check says nothing about the present outage.
-_GAP_MS_MAX: Final = 10 * 60_000
+_CHECK_GAP_MS_MAX: Final = 10 * 60_000
 _HOUR_MS: Final = 3_600_000
 _IMAGES_AT_ONCE: Final = 8
 _ADDRESSES_MAX: Final = 100_000
@@ -47,6 +47,10 @@ class _WatcherChecks:
     """The number of the fence that waits for these checks."""
     first_ended_ms: int
     last_ended_ms: int
+
+    def is_continued_by(self, fence: messages.StorageFence, *, began_ms: int) -> bool:
+        """Return whether a check that began at `began_ms` belongs to this series."""
+        return self.number == fence.number and began_ms - self.last_ended_ms <= _CHECK_GAP_MS_MAX
 
 
 @dataclass(slots=True)
@@ -77,8 +81,8 @@ class Fences:
         if record.should_block and requested.number < record.fence.number:
             raise HandlerFailed("stale", f"{requested.address} has a newer fence: run `pools scan`")
         if not record.should_block:
-            # This fence was lifted already, or the command withdraws the request for it.
-            if requested.number <= record.fence.number or payload.withdraws:
+            was_lifted_already = requested.number <= record.fence.number
+            if was_lifted_already or payload.withdraws:
                 return await _lift(cluster, requested, stored[name])
             # The blocklist refuses only clients, so monitors and OSDs at that address work on. The agent is a client.
             if requested.address in (await cluster.describe()).own_addresses:
@@ -98,7 +102,7 @@ class Fences:
         record.fence.address = requested.address
         if not await cluster.commit({**changes, name: record.text}, expected=stored):
             raise RecordConflict
-        return await _complete(cluster, payload.pool, record)
+        return await _carry_out_fence(cluster, payload.pool, record)
 
     def reset_watcher_checks(self, payload: messages.StorageFencePayload) -> _WatcherChecks | None:
         """Restart a host's wait, and return its series of watcher checks so far."""
@@ -113,13 +117,15 @@ class Fences:
         if await _is_watching(cluster, requested.address):
             return "watched"
         ended_ms = self.clock.monotonic_ms()
-        if earlier is None or earlier.number != requested.number or began_ms - earlier.last_ended_ms > _GAP_MS_MAX:
-            series = _WatcherChecks(requested.number, first_ended_ms=ended_ms, last_ended_ms=ended_ms)
-        else:
+        if earlier is not None and earlier.is_continued_by(requested, began_ms=began_ms):
             series = replace(earlier, last_ended_ms=ended_ms)
+        else:
+            series = _WatcherChecks(requested.number, first_ended_ms=ended_ms, last_ended_ms=ended_ms)
         self._watcher_checks[payload.pool.ceph_pool, requested.address] = series
         wait_ms = max(payload.unwatched_ms or DEFAULT_NO_WATCHER_MS, failover_times.WAIT_MS_MIN)
-        return "" if began_ms - series.first_ended_ms >= wait_ms else "waiting"
+        # Count only the time that is certain: from the end of the first check to the start of this one.
+        unwatched_ms = began_ms - series.first_ended_ms
+        return "" if unwatched_ms >= wait_ms else "waiting"
 
     def _add_recent_fence(self, recent_text: str) -> str:
         """Return the record of recent fences with one more. Raise `HandlerFailed` at the hourly limit."""
@@ -147,7 +153,7 @@ async def unfence(cluster: Cluster, payload: messages.StorageFencePayload) -> me
         # A half-made fence has left keys, which would work again after the lift. Complete it, and have the caller
         # retry.
         if record.state is FenceState.FENCING:
-            await _complete(cluster, payload.pool, record)
+            await _carry_out_fence(cluster, payload.pool, record)
             raise RecordConflict
         if not await cluster.commit({name: lifting}, expected={name: text}):
             raise RecordConflict
@@ -161,6 +167,7 @@ async def list_and_reapply_fences(cluster: Cluster) -> list[messages.StorageFenc
     fences = [record for record in found if record.state is not FenceState.LIFTED]
     for record in fences:
         if record.should_block:
+            # `assume_blocked=False` makes it add the entry again, which does no harm if it is still there.
             await _sync_blocklist(cluster, record.fence.address, assume_blocked=False)
     return [record.fence for record in fences]
 
@@ -195,8 +202,10 @@ async def _is_watching(cluster: Cluster, address: str) -> bool:
     return False
 
 
-async def _complete(cluster: Cluster, pool: messages.StoragePool, record: FenceRecord) -> messages.StorageFenceResult:
-    """Carry out a fence that is recorded."""
+async def _carry_out_fence(
+    cluster: Cluster, pool: messages.StoragePool, record: FenceRecord
+) -> messages.StorageFenceResult:
+    """Blocklist a recorded fence's address, delete the address's keys in this pool, and record `FENCED`."""
     fence = record.fence
     name = FENCES + fence.address
     stored_text = record.text  # `record.text` changes below, with `fence.disk_ids`
@@ -228,6 +237,7 @@ async def _lift(cluster: Cluster, requested: messages.StorageFence, text: str) -
     newest = requested if requested.number > record.fence.number else record.fence
     if not await cluster.commit({name: FenceRecord(FenceState.LIFTED, newest).text}, expected={name: text}):
         if record.state is FenceState.LIFTING:
+            # Another command may have fenced the address again just before the `unblock` above.
             await _sync_blocklist(cluster, requested.address, assume_blocked=False)
         raise RecordConflict
     is_recorded_fence = requested.number == record.fence.number

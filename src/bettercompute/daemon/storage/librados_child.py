@@ -40,7 +40,7 @@ _EVEN_IF_FULL = 64 | 128
 _REMOVALS_IN_FLIGHT = 32
 _REMOVALS_PER_STEP = 1024
 # An image's objects have 2 ** order bytes.
-_ORDERS = range(12, 26)
+_VALID_ORDERS = range(12, 26)
 _DEFAULT_ORDER = 22
 _STRIPE_COUNT_MAX = 1 << 16
 # Reserved for documentation, and with a port and a nonce that no client has.
@@ -142,7 +142,7 @@ class _Pool:
             self._pool.remove_omap_keys(operation, tuple(name for name in changes if name not in to_set))
             self._pool.operate_write_op(operation, _RECORDS, flags=_EVEN_IF_FULL)
             return True
-        return False
+        return False  # ECANCELED: a record did not match
 
     def find_image(self, name: str) -> dict[str, Any]:
         """Look in the directory, which no host can write. `rbd create` writes it first, the header last."""
@@ -193,13 +193,7 @@ class _Pool:
             for number in image["snapshots"]:
                 with _Ignoring(errno.ENOENT):
                     self._remove_snapshot(data["pool"], number)
-        counts = {
-            _OBJECTS_LEFT + image["id"]: self._count_data_objects(image["id"], image["size_bytes"])
-            for image in images
-            if image["size_bytes"]
-        }
-        for name, count in counts.items():
-            self.commit({name: str(count)}, {name: ""})  # an earlier call's record stays
+        progress_records = self._record_object_counts(images)  # it reads the headers, so it precedes their removal
         self.remove_objects(f"rbd_header.{image['id']}" for image in images)
         is_removed_by_listing = listing_ms > 0 and all(
             self._open(name).remove_by_listing(tuple(pool_prefixes), listing_ms=listing_ms)
@@ -208,15 +202,9 @@ class _Pool:
         if not (is_removed_by_listing or self._remove_by_name(images, removing_ms=removing_ms)):
             return False
         for image in images:
-            keys = [f"id_{image['id']}"]
-            if self.find_image(image["name"])["id"] == image["id"]:  # otherwise the name is gone, or another image's
-                self.remove_objects([f"rbd_id.{image['name']}"])
-                keys.append(f"name_{image['name']}")
-            with self._rados.WriteOpCtx() as operation, _Ignoring(errno.ENOENT):
-                self._pool.remove_omap_keys(operation, tuple(keys))
-                self._pool.operate_write_op(operation, _DIRECTORY, flags=_EVEN_IF_FULL)
-        if counts:
-            self.commit(dict.fromkeys(counts, ""), {})  # deletes these records
+            self._remove_from_directory(image)
+        if progress_records:
+            self.commit(dict.fromkeys(progress_records, ""), {})  # deletes these records
         return True
 
     def remove_by_listing(self, prefixes: tuple[str, ...], *, listing_ms: int) -> bool:
@@ -232,7 +220,7 @@ class _Pool:
                     return
                 if name.startswith(prefixes):
                     yield name
-                asked_at_s = time.monotonic()
+                asked_at_s = time.monotonic()  # after the yield, so that the removals do not count
 
         self.remove_objects(matching_names())
         return left_s > 0
@@ -240,8 +228,8 @@ class _Pool:
     def remove_objects(self, names: Iterable[str]) -> None:
         in_flight: deque[Any] = deque()
 
-        def finish(*, leaving: int) -> None:
-            while len(in_flight) > leaving:
+        def wait_until_in_flight(*, at_most: int) -> None:
+            while len(in_flight) > at_most:
                 completion = in_flight.popleft()
                 completion.wait_for_complete_and_cb()
                 if (status := -completion.get_return_value()) not in {0, errno.ENOENT}:
@@ -251,8 +239,8 @@ class _Pool:
             with self._rados.WriteOpCtx() as operation:
                 operation.remove()
                 in_flight.append(self._pool.operate_aio_write_op(operation, name, flags=_EVEN_IF_FULL))
-            finish(leaving=_REMOVALS_IN_FLIGHT)
-        finish(leaving=0)
+            wait_until_in_flight(at_most=_REMOVALS_IN_FLIGHT)
+        wait_until_in_flight(at_most=0)
 
     def block(self, address: str, seconds: int) -> None:
         self.ask({"prefix": "config-key set", "key": f"bc/fences/{address}/{self._name}", "val": "fenced"})
@@ -305,7 +293,8 @@ class _Pool:
             keys = self._omap_range(header, "snap", limit=_SNAPSHOT_KEYS_MAX)
             if len(keys) == _SNAPSHOT_KEYS_MAX or any(key.startswith("snap_children_") for key in keys):
                 return True
-            numbers = [struct.pack("<Q", int(key[9:], 16)) for key in keys if key.startswith("snapshot_")]
+            hex_numbers = [key[len("snapshot_") :] for key in keys if key.startswith("snapshot_")]
+            numbers = [struct.pack("<Q", int(number, 16)) for number in hex_numbers]
             return any(self._pool.execute(header, "rbd", "get_protection_status", each)[1] != b"\0" for each in numbers)
         except (ValueError, struct.error, self._rados.Error):
             return True
@@ -321,13 +310,33 @@ class _Pool:
         ours = {json.loads(text).get("imageId") for text in self._omap_range(_RECORDS, "disk/").values()}
         return {key: name for key, name in names.items() if key not in ours and not name.startswith("bc-probe-")}
 
+    def _record_object_counts(self, images: list[dict[str, Any]]) -> list[str]:
+        """Record how many objects `_remove_by_name` has to remove of each image. Return the records' names."""
+        counts = {
+            _OBJECTS_LEFT + image["id"]: self._count_data_objects(image["id"], image["size_bytes"])
+            for image in images
+            if image["size_bytes"]
+        }
+        for name, count in counts.items():
+            self.commit({name: str(count)}, {name: ""})  # an earlier call's record stays
+        return list(counts)
+
+    def _remove_from_directory(self, image: dict[str, Any]) -> None:
+        keys = [f"id_{image['id']}"]
+        if self.find_image(image["name"])["id"] == image["id"]:  # otherwise the name is gone, or another image's
+            self.remove_objects([f"rbd_id.{image['name']}"])
+            keys.append(f"name_{image['name']}")
+        with self._rados.WriteOpCtx() as operation, _Ignoring(errno.ENOENT):
+            self._pool.remove_omap_keys(operation, tuple(keys))
+            self._pool.operate_write_op(operation, _DIRECTORY, flags=_EVEN_IF_FULL)
+
     def _count_data_objects(self, image_id: str, size_bytes: int) -> int:
         """Return how many data objects an image can have. A forged header changes that only within bounds."""
         header = self._omap_values(f"rbd_header.{image_id}", ["order", "stripe_count"])
         order = int.from_bytes(header.get("order", b"")[:1], "little")
         stripe_count = min(int.from_bytes(header.get("stripe_count", b"")[:8], "little"), _STRIPE_COUNT_MAX) or 1
         # A striped image spreads its data over sets of `stripe_count` objects.
-        set_bytes = stripe_count << (order if order in _ORDERS else _DEFAULT_ORDER)
+        set_bytes = stripe_count << (order if order in _VALID_ORDERS else _DEFAULT_ORDER)
         return (size_bytes + set_bytes - 1) // set_bytes * stripe_count
 
     def _remove_by_name(self, images: list[dict[str, Any]], *, removing_ms: int) -> bool:
@@ -424,9 +433,8 @@ def _answer(request: dict[str, Any], clusters: dict[str, Any]) -> dict[str, Any]
         stage = "pool"
         pool = cluster.open_ioctx(request["pool"])
         stage = "action"
-        return {
-            "value": getattr(_Pool(rados, cluster, pool, request["pool"]), request["action"])(**request["arguments"])
-        }
+        method = getattr(_Pool(rados, cluster, pool, request["pool"]), request["action"])
+        return {"value": method(**request["arguments"])}
     except Exception as error:  # noqa: BLE001 - bcd explains it
         return {"stage": stage, "errno": _errno(error), "error": str(error)}
 

@@ -28,10 +28,10 @@ _OUTPUT_BYTES_MAX: Final = 64 << 20
 _MESSAGE_CHARACTERS_MAX: Final = 300
 _CHILD: Final = Path(__file__).with_name("librados_child.py")
 # Longer than any command. The child limits each request itself.
-_CHILD_MS: Final = 2 * 3_600_000
+_CHILD_TIMEOUT_MS: Final = 2 * 3_600_000
 # Ceph's client crashes now and then, mostly while it starts or stops its threads.
 _RUNS_MAX: Final = 3
-_INSTALL: Final = "install ceph-common on the storage agent"
+_INSTALL_FIX: Final = "install ceph-common on the storage agent"
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +59,7 @@ class CephPrograms:
         """Yield programs whose calls share one `librados_child` process. Its start takes far longer than most calls."""
         conversation = ChildProcessClient(self._run_child, limit_bytes=_OUTPUT_BYTES_MAX)
         try:
+            # A nested call keeps the outer process. The new client then stays unused, and starts none.
             yield replace(self, conversation=self.conversation or conversation)
         finally:
             await conversation.close()
@@ -89,7 +90,7 @@ class CephPrograms:
         if outcome.exit_code or not outcome.stdout:
             raise failure(outcome)
         answer = json.loads(outcome.stdout)
-        if "value" not in answer:
+        if "value" not in answer:  # the child reports an exception instead
             raise self._explain(answer["stage"], answer["errno"], answer["error"][:_MESSAGE_CHARACTERS_MAX])
         return answer["value"]
 
@@ -113,7 +114,7 @@ class CephPrograms:
 
     async def _run_child(self, descriptor: int) -> ProgramOutcome:
         argv = [await asyncio.to_thread(_python_of_ceph), "-I", str(_CHILD), str(descriptor)]
-        return await self._run(argv, timeout_ms=_CHILD_MS, inherited=(descriptor,))
+        return await self._run(argv, timeout_ms=_CHILD_TIMEOUT_MS, inherited=(descriptor,))
 
     async def _run(
         self, argv: list[str], *, timeout_ms: int, stdin: str = "", inherited: tuple[int, ...] = ()
@@ -128,13 +129,15 @@ class CephPrograms:
                 inherited=inherited,
             )
         except OSError as error:
-            raise HandlerFailed("not-configured", f"{argv[0]} cannot be run ({error.strerror}): {_INSTALL}") from None
+            raise HandlerFailed(
+                "not-configured", f"{argv[0]} cannot be run ({error.strerror}): {_INSTALL_FIX}"
+            ) from None
 
     def _explain(self, stage: str, number: int, error: str) -> HandlerFailed:
         """Word an error of `librados_child`. `stage` is the step that has failed there, and `number` is the errno."""
         config, user = self.settings.config, f"client.{self.settings.user}"
         if stage == "library":
-            return HandlerFailed("not-configured", f"Ceph's Python module cannot be loaded ({error}): {_INSTALL}")
+            return HandlerFailed("not-configured", f"Ceph's Python module cannot be loaded ({error}): {_INSTALL_FIX}")
         if stage == "config":
             return HandlerFailed("not-configured", f"{config} cannot be read ({error}): correct `[storage] config`")
         if number in {errno.EPERM, errno.EACCES}:

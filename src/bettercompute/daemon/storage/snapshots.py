@@ -29,7 +29,7 @@ __all__: list[str] = []
 
 log = structlog.get_logger("bcd")
 
-_NUMBERS: Final = "snapshot-number/"
+_NUMBER_OWNERS: Final = "snapshot-number/"
 # Stored as the owner of a number that two disks claim. Neither may then remove that snapshot.
 _CONTESTED: Final = "contested"
 # A revert first takes a snapshot with which it can be undone. If destroying a disk needs an approval (`keeps_trash`),
@@ -82,16 +82,16 @@ async def list_owned_snapshot_numbers(cluster: Cluster, disk_ids: Collection[str
         disk_id: [snapshot.number for snapshot in records.parse_disk(stored[SNAPSHOTS + disk_id]).snapshots]
         for disk_id in disk_ids
     }
-    owners = await cluster.read([f"{_NUMBERS}{number}" for numbers in listed.values() for number in numbers])
+    owners = await cluster.read([f"{_NUMBER_OWNERS}{number}" for numbers in listed.values() for number in numbers])
     return {
-        disk_id: [number for number in numbers if owners[f"{_NUMBERS}{number}"] == disk_id]
+        disk_id: [number for number in numbers if owners[f"{_NUMBER_OWNERS}{number}"] == disk_id]
         for disk_id, numbers in listed.items()
     }
 
 
 def record_names(disk_id: str, numbers: Collection[int]) -> list[str]:
     """Return the names of the records of a disk's snapshots and of the given snapshot numbers."""
-    return [SNAPSHOTS + disk_id, *(f"{_NUMBERS}{number}" for number in numbers)]
+    return [SNAPSHOTS + disk_id, *(f"{_NUMBER_OWNERS}{number}" for number in numbers)]
 
 
 @dataclass(slots=True)
@@ -117,8 +117,10 @@ class _SnapshotUpdate:
             # Never take a name twice. A restored database asks for old names again, and an incremental backup from
             # such a retaken snapshot would miss writes.
             is_new = recorded is None and requested.serial > last_serial
-            is_new_and_well_named = is_new and bool(pool_snapshots.subject_of(requested.name))
-            if is_new_and_well_named and not requested.deleted and len(known) < _RECORDED_MAX:
+            if not is_new or requested.deleted:
+                continue
+            has_valid_name = bool(pool_snapshots.subject_of(requested.name))
+            if has_valid_name and len(known) < _RECORDED_MAX:
                 newest = await self.cluster.newest_snapshot_number(self.image)
                 known[requested.name] = self.record.snapshots.add(
                     name=requested.name, serial=requested.serial, after_number=newest
@@ -127,14 +129,15 @@ class _SnapshotUpdate:
             await self._write({}, expected={})
 
     async def take(self, snapshot: messages.StorageSnapshot) -> None:
+        """Take a snapshot, record its number, and record this disk as the number's owner."""
         snapshot.number = await self.cluster.create_snapshot(self.image, snapshot.name)
         if await self._has_plausible_number(snapshot):
-            name = f"{_NUMBERS}{snapshot.number}"
+            name = f"{_NUMBER_OWNERS}{snapshot.number}"
             owner = await self.cluster.read([name])
             is_free_or_own = owner[name] in ("", self.disk_id)
             await self._write({name: self.disk_id if is_free_or_own else _CONTESTED}, expected=owner)
         else:
-            await self._write({}, expected={})
+            await self._write({}, expected={})  # a number without an owner is never removed from Ceph
 
     async def _has_plausible_number(self, snapshot: messages.StorageSnapshot) -> bool:
         """Return whether Ceph has assigned the snapshot's number since the snapshot was requested.
@@ -146,7 +149,8 @@ class _SnapshotUpdate:
         return snapshot.number <= await self.cluster.newest_snapshot_number(self.image)
 
     async def remove(self, snapshot: messages.StorageSnapshot) -> None:
-        name = f"{_NUMBERS}{snapshot.number}"
+        """Drop a snapshot from the record, and remove it from Ceph if this disk owns its number."""
+        name = f"{_NUMBER_OWNERS}{snapshot.number}"
         is_own = (await self.cluster.read([name]))[name] == self.disk_id
         if is_own:
             try:

@@ -66,16 +66,19 @@ async def _choose_disks(
         disks = {name: records.parse_disk(stored[DISKS + disk_id]) for name, disk_id in page.items()}
         # Another command may have brought a disk back since the scan. Then its trash name differs. A disk without an
         # image id has an unfinished delete command. The retry of that command finds out whether an image exists.
-        images = {
+        candidates = {
             name: records.image_of(pool, disk)
             for name, disk in disks.items()
             if name == records.trash_name(disk) and disk.image_id and (needs_space or _is_due(disk, now_ms=now_ms))
         }
-        needed = await cluster.find_dependents(images.values()) if images else {}
-        for image, why in needed.items():
+        still_needed = await cluster.find_dependents(candidates.values()) if candidates else {}
+        for image, why in still_needed.items():
             log.warning("a deleted disk stays", pool=pool.name, image=image.name, why=why)
-        for name in [name for name in disks if images.get(name) not in needed][: _REMOVED_MAX - counted]:
-            if name in images and (counted < _REMOVED_EARLY_MAX or _is_due(disks[name], now_ms=now_ms)):
+        # Disks that are no candidates count too, so that the scan does not read the whole trash when nothing is due.
+        countable_names = [name for name in disks if candidates.get(name) not in still_needed]
+        for name in countable_names[: _REMOVED_MAX - counted]:
+            may_remove_early = counted < _REMOVED_EARLY_MAX
+            if name in candidates and (may_remove_early or _is_due(disks[name], now_ms=now_ms)):
                 chosen[name] = disks[name]
             counted += 1
         if len(page) < _REMOVED_MAX:

@@ -19,7 +19,7 @@ __all__: list[str] = []
 
 _NO_POOLS: Final = "there are no storage pools"
 # The first release of each series that fixes CVE-2025-30156. Older series have none, and newer ones all have the fix.
-_FIXED: Final = ((19, 2, 6), (20, 2, 4))
+_FIRST_FIXED_VERSIONS: Final = ((19, 2, 6), (20, 2, 4))
 _TAKEN_PERCENT_MAX: Final = 90
 # An agent removes a deleted disk after a day.
 _DELETED_HOURS_MAX: Final = 26
@@ -32,7 +32,7 @@ async def check_agents(context: DoctorContext) -> Finding:
     connected = await pools.get_connected_by_agent(context.database)
     first_warning: Finding | None = None  # reported only if no pool fails
     for pool in found:
-        show = f"`better-compute pools check {pool.name}` says what is wrong"
+        run_check = f"`better-compute pools check {pool.name}` says what is wrong"
         offline = [node_id for node_id in pool.agents if not connected.get(node_id)]
         if len(offline) == len(pool.agents):
             problem = f"{agents.describe_no_agent_connected(pool)}, so no disk is made and no host is fenced"
@@ -43,24 +43,25 @@ async def check_agents(context: DoctorContext) -> Finding:
             problem = f"the database was restored, so no disk of the pool {pool.name} changes"
             return failed(problem, cure=f"run `better-compute pools scan {pool.name}`")
         if pool.problem:
-            return failed(f"the pool {pool.name} cannot be read: {pool.problem}", cure=show)
+            return failed(f"the pool {pool.name} cannot be read: {pool.problem}", cure=run_check)
         for disk in await pool_disks.list_unconfirmed(context.database, pool.name, at_most=1):
             if disk.problem:
                 first_warning = first_warning or warning(
-                    f"disk {disk.disk_id} of the pool {pool.name} waits: {disk.problem}", cure=show
+                    f"disk {disk.disk_id} of the pool {pool.name} waits: {disk.problem}", cure=run_check
                 )
         if offline:
             first_warning = first_warning or warning(f"the storage agent {offline[0]} is offline", cure="start its bcd")
     if obstacle := await colocation.find_failover_obstacle(context.database, await pools.hosts(context.database)):
-        return failed(obstacle[0], cure=obstacle[1])
+        problem, fix = obstacle
+        return failed(problem, cure=fix)
     return first_warning or ok("every pool has a connected agent" if found else _NO_POOLS)
 
 
 async def check_space(context: DoctorContext) -> Finding:
     """Whether every pool has free space for writes and for new disks."""
     found = await pools.list_all(context.database)
-    # Full pools come first, then nearly full ones, so that the worst problem is reported.
-    for pool in sorted(found, key=lambda pool: (pool.fullness != "full", pool.fullness != "nearfull")):
+    fullest_first = sorted(found, key=lambda pool: (pool.fullness != "full", pool.fullness != "nearfull"))
+    for pool in fullest_first:
         taken_bytes = (await pools.get_provisioned(context.database, pool.name)).taken_bytes
         if pool.fullness == "full":
             return failed(f"the pool {pool.name} is full, so its guests' writes wait", cure=_ADD_SPACE)
@@ -106,17 +107,17 @@ async def check_last_check(context: DoctorContext) -> Finding:
     for pool in found:
         for fault in (await checks.faults(context.database, [pool]))[pool.name]:
             problem = f"the last check of the pool {pool.name} says on {fault.node_id}: {fault.message}"
-            again = f"after a change, run `better-compute pools check {pool.name}`"
+            fix = f"after a change, run `better-compute pools check {pool.name}`"
             if fault.outcome == "failed":
-                return failed(problem, cure=again)
-            first_warning = first_warning or warning(problem, cure=again)
+                return failed(problem, cure=fix)
+            first_warning = first_warning or warning(problem, cure=fix)
     return first_warning or ok("no pool's last check has found a fault" if found else _NO_POOLS)
 
 
 def has_key_fix(version: str) -> bool:
     """Return whether a release of Ceph has the fix of CVE-2025-30156."""
     numbers = tuple(map(int, re.findall(r"[0-9]{1,9}", version)[:3]))
-    if numbers >= _FIXED[-1]:
+    if numbers >= _FIRST_FIXED_VERSIONS[-1]:
         return True
-    fixes_in_same_series = [fixed for fixed in _FIXED if fixed[:1] == numbers[:1]]
+    fixes_in_same_series = [fixed for fixed in _FIRST_FIXED_VERSIONS if fixed[:1] == numbers[:1]]
     return any(numbers >= fixed for fixed in fixes_in_same_series)

@@ -62,9 +62,8 @@ def prepare_reinstall(entry: messages.InstanceSpec, options: GuestOptions) -> No
     An instance that was installed from an ISO gets an empty disk again, so that ISO must still be inserted.
     """
     if cd_drives.root_disk_starts_empty(entry):
-        # Put the installer into the first drive.
         installer_name = entry.image.name  # an empty root disk is named after its ISO
-        isos = sorted(cd_drives.media(entry), key=lambda iso: iso.name != installer_name)
+        isos = sorted(cd_drives.media(entry), key=lambda iso: iso.name != installer_name)  # the installer comes first
         if not isos or isos[0].name != installer_name:
             problem = f"instance {entry.name} was installed from {entry.image.name}, which is no longer inserted"
             raise conflict(
@@ -112,6 +111,13 @@ async def update(
     if entry.rebuilding and entry.new_tpm_at_ms != held.entry.new_tpm_at_ms:
         problem = f"instance {entry.name} is being rebuilt, so it is not known yet which disk's TPM would be erased"
         raise conflict(Code.INSTANCE_BUSY, problem, "try again when the rebuild has ended")
+    _restart_if_needed(entry, held, options, may_restart=may_restart)
+    await check_host(queries, entry, held)
+
+
+def _restart_if_needed(
+    entry: messages.InstanceSpec, held: Instance, options: GuestOptions, *, may_restart: bool
+) -> None:
     # `change_cards` restarts a running guest for any change of devices, or refuses without `may_restart`.
     if guest_options.options_needing_reboot(entry) != guest_options.options_needing_reboot(held.entry):
         changes.change_cards(entry, held.state, may_restart=may_restart, change="gets other drives or devices")
@@ -121,13 +127,12 @@ async def update(
     elif entry.cd_drives != held.entry.cd_drives:
         # No restart is needed. This call only refuses an unusable instance, and keeps a guest that is off stopped.
         changes.rewire(entry, held.state)
-    await check_host(queries, entry, held)
 
 
 async def boot_iso(queries: Queries, entry: messages.InstanceSpec, held: Instance, name: str) -> None:
     """Put an ISO file into the first drive of a guest that is about to boot, and let it boot before the disk."""
-    # `boots` is a counter that a request raises to make the host boot the guest.
-    if entry.boots == held.entry.boots:
+    requests_boot = entry.boots != held.entry.boots
+    if not requests_boot:
         problem = f"instance {entry.name} is {held.state}, and boots an ISO only with a restart"
         raise conflict(Code.INSTANCE_RUNNING, problem, "restart it instead")
     if entry.HasField("rescue_image"):
@@ -159,7 +164,8 @@ async def drop_guessed_dhcp(queries: Queries, entry: messages.InstanceSpec, held
     """
     was_imported = guest_options.device_kind_of(held.entry) == guest_options.IMPORTED
     is_imported = guest_options.device_kind_of(entry) == guest_options.IMPORTED
-    if is_imported and not (was_imported or held.entry.dhcp or guest_options.needs_dhcp(entry)):
+    becomes_imported = is_imported and not was_imported
+    if becomes_imported and not held.entry.dhcp and not guest_options.needs_dhcp(entry):
         host_serves_dhcp = await relocation.claims(queries, held.node_id, capabilities.INSTANCE_DHCP)
         if not host_serves_dhcp:
             entry.dhcp = False

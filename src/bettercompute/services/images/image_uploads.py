@@ -34,7 +34,7 @@ async def reuse_complete_copy(context: ServiceContext, sha256: bytes, *, size_by
     """Return a complete copy of a file, and postpone its deletion so that a new image can refer to it."""
     for copy in await image_copies.list_complete(context.database, sha256):
         with contextlib.suppress(BetterComputeError):  # another store may work
-            if copy.size_bytes == size_bytes and not await _fault_of(context, copy):
+            if copy.size_bytes == size_bytes and not await _length_mismatch(context, copy):
                 still_exists = await image_copies.extend_retention(context.database, sha256)
                 return copy if still_exists else None
     return None
@@ -90,9 +90,9 @@ async def check_parts(context: ServiceContext, upload_id: str) -> list[str]:
     copy = await _find(context.database, upload_id)
     if copy.is_complete:
         return []
-    if fault := await _fault_of(context, copy):
+    if fault := await _length_mismatch(context, copy):
         raise conflict(Code.WRONG_STATE, f"upload {upload_id} is incomplete, because {fault}", "upload the file again")
-    return await _surplus(context, copy)
+    return await _replaced_copy_ids(context, copy)
 
 
 async def complete(transaction: Transaction, upload_id: str, *, replaced: Sequence[str]) -> Copy:
@@ -103,7 +103,7 @@ async def complete(transaction: Transaction, upload_id: str, *, replaced: Sequen
     return await _find(transaction, upload_id)
 
 
-async def _surplus(context: ServiceContext, newest: Copy) -> list[str]:
+async def _replaced_copy_ids(context: ServiceContext, newest: Copy) -> list[str]:
     """Return the ids of the copies that `newest` replaces: all other copies of the file but one.
 
     The oldest copy in which no fault is found stays. So a stolen token cannot displace a good copy by uploading other
@@ -116,8 +116,8 @@ async def _surplus(context: ServiceContext, newest: Copy) -> list[str]:
     ]
     for copy in reversed(others):  # the oldest first
         fault = ""
-        with contextlib.suppress(BetterComputeError):
-            fault = await _fault_of(context, copy)
+        with contextlib.suppress(BetterComputeError):  # a store that is down now may still hold a good copy
+            fault = await _length_mismatch(context, copy)
         if not fault:
             others.remove(copy)
             break
@@ -150,7 +150,7 @@ async def _client(context: ServiceContext, copy: Copy) -> StoreClient:
     return client_of(context, await chains.store_named(context, context.database, copy.store))
 
 
-async def _fault_of(context: ServiceContext, copy: Copy) -> str:
+async def _length_mismatch(context: ServiceContext, copy: Copy) -> str:
     """Return how the stored parts differ from their expected lengths. Empty: they match."""
     return await copy_checks.describe_length_mismatch(await _client(context, copy), copy)
 

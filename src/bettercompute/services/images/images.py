@@ -9,7 +9,7 @@ instance. A *copy* is an image's file in backup storage. An image's *source* is 
 refreshed. A refresh skips the *rejected* build, which is one that an operator has rolled back.
 
 An image's `published_hash` is the hash in the publisher's checksum file, and `mdadm` says that it can boot from a RAID
-array. In `find` and `sources`, a source is something else: the instance that a backup was made of.
+array. The function `sources` is about something else: the instances that backups were made of.
 """
 
 from __future__ import annotations
@@ -73,6 +73,7 @@ async def add(
         # Record the old build now, in case it was added by a release that did not record builds.
         await images.add_build(transaction, before)
         await images.delete(transaction, image.name)
+    # If the name is still taken, nothing is inserted. That counts as success if the stored image is the same.
     if await images.insert(transaction, image):
         await images.add_build(transaction, image)
         details = _audit_details(image, replaced=before)
@@ -157,10 +158,12 @@ def _identity(image: NewImage) -> tuple[object, ...]:
 
 def _as_successor_of(before: Image, image: NewImage) -> NewImage:
     """Return a replacement image with the previous build and the rejected hash of the image that it replaces."""
+    is_same_file = before.sha256 == image.sha256
+    restores_rejected_build = before.rejected_hash == image.published_hash
     return dataclasses.replace(
         image,
-        previous=_corrected_previous(before, image) if before.sha256 == image.sha256 else before.build,
-        rejected_hash="" if before.rejected_hash == image.published_hash else before.rejected_hash,
+        previous=_corrected_previous(before, image) if is_same_file else before.build,
+        rejected_hash="" if restores_rejected_build else before.rejected_hash,
     )
 
 
@@ -238,8 +241,9 @@ async def delete(context: ServiceContext, transaction: Transaction, name: str, *
     """Remove an image within the caller's transaction, without the check of a customer's rights that `remove` has."""
     if (listed := await images.lock(transaction, name)) is None:
         raise _not_found(name)
-    if not listed.message.authorization_ref:
-        # It is neither a backup nor a template. Record its build, in case the release that added it did not.
+    is_backup_or_template = bool(listed.message.authorization_ref)
+    if not is_backup_or_template:
+        # Record its build, in case the release that added it did not.
         await images.add_build(transaction, listed)
     await images.delete(transaction, name)
     # Check after the deletion, because the deletion waits for any rollout that is being planned with this image.
@@ -255,13 +259,14 @@ async def find(queries: Queries, name: str, scope: Scope) -> tuple[Image, Instan
     if image is None:
         raise _not_found(name)
     is_public = not (image.owner or image.backup_of or image.format == RAMDISK_IMAGE)
-    source = (await sources(queries, [image], labels=scope.labels)).get(image.backup_of or "")
+    instances_by_id = await sources(queries, [image], labels=scope.labels)
+    backed_up_instance = instances_by_id.get(image.backup_of or "")
     owner_may_see = is_public or scope.owner in {None, image.owner}
     if not owner_may_see:
         raise _not_found(name)
-    if image.backup_of and scope.labels and source is None:  # its instance is not on a host within the scope
+    if image.backup_of and scope.labels and backed_up_instance is None:  # it is not on a host within the scope
         raise _not_found(name)
-    return image, source
+    return image, backed_up_instance
 
 
 async def usable(
@@ -300,26 +305,27 @@ async def _offered(queries: Queries, name: str, *, owner: str | None, labels: Se
     """Return an image that `owner` may use. A backup or a template is locked against removal."""
     image = await images.get(queries, name)
     if image is not None and image.is_template:
-        is_locked = await images.hold(queries, name)
-        if not is_locked:
-            raise _not_found(name, owner=owner)
+        await _lock_against_removal(queries, name, owner=owner)
         # Read again, because a replacement may have come before the lock.
         image = await images.get(queries, name)
     if image is not None and image.backup_of:
         is_visible = not labels or image.backup_of in await sources(queries, [image], labels=labels)
-        # A backup without an owner is the provider's own.
+        # Unlike another image, a backup without an owner is not public: it is the provider's own.
         is_theirs = not owner or image.owner == owner
         if not (is_visible and is_theirs):
             raise _not_found(name, owner=owner)
-        is_locked = await images.hold(queries, name)
-        if not is_locked:
-            raise _not_found(name, owner=owner)
+        await _lock_against_removal(queries, name, owner=owner)
     if image is None or (owner and image.owner not in ("", owner)):
         raise _not_found(name, owner=owner)
     # Only the provider acts on an instance without an owner, so this reveals no customer to another.
     if image.owner and not owner:
         raise refuse(Reason.NOT_FOUND, f"image {name} is only for instances that have `--owner {image.owner}`")
     return image
+
+
+async def _lock_against_removal(queries: Queries, name: str, *, owner: str | None) -> None:
+    if not await images.hold(queries, name):
+        raise _not_found(name, owner=owner)
 
 
 async def check_rescue_image(queries: Queries, entry: messages.InstanceSpec, image: Image) -> None:

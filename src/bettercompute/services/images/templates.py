@@ -57,7 +57,8 @@ async def publish(
     is_admin: bool,
 ) -> None:
     """Replace a full backup by a template of its root disk."""
-    await owners.admit(transaction, offer.owner, also_suspended=True)
+    await owners.admit(transaction, offer.owner, also_suspended=True)  # locks the customer, or refuses
+    # Lock both names in a fixed order, so that two requests cannot deadlock.
     locked = {name: await stored_images.lock(transaction, name) for name in sorted({backup_name, offer.name})}
     source, _ = await images.find(transaction, backup_name, Scope())
     backup = await _full_backup(transaction, source)
@@ -93,13 +94,15 @@ async def publish(
         problem = f"an image is already named {offer.name}"
         raise conflict(Code.NAME_TAKEN, problem, "choose another name, or add --replace")
     await backups.assign_to_template(transaction, backup.backup_id, image=offer.name)
-    details = {
+    details: dict[str, object] = {
         "backup": backup_name,
         "instance_id": source.backup_of,
         "former_owner": source.owner,
         "owner": offer.owner,
         "licences": list(template.licences),
-    } | ({"replaced_sha256": replaced.sha256.hex()} if replaced else {})
+    }
+    if replaced:
+        details["replaced_sha256"] = replaced.sha256.hex()
     await context.record(
         transaction, actor=asked_by, action="image.publish", target=f"image/{offer.name}", details=details
     )
@@ -142,7 +145,7 @@ def _check_consent(source: Image, offer: PublishOptions, *, asked_by: str, is_ad
 
     Otherwise a mistyped name, or the token of a billing system, could expose that customer's data.
     """
-    if source.owner in ("", offer.owner):
+    if source.owner in ("", offer.owner):  # the data is the provider's own, or stays with its customer
         return
     problem = f"backup {source.name} has the data of {source.owner}, which {offer.owner or 'every customer'} could read"
     if not is_admin:

@@ -106,8 +106,9 @@ async def _change(caller: Asker, transaction: Transaction, instance: Instance, v
             await relocation.check_claims(transaction, held, capabilities.INSTANCE_DHCP, problem, package="dnsmasq")
         if values.get("freeze") is False:
             await relocation.check_claims(transaction, held, capabilities.INSTANCE_NO_FREEZE, "always freezes guests")
-        requested = Settings(**{name: values[name] for name in values.keys() & Settings.__dataclass_fields__.keys()})
-        # The plan stays (None). The call records which of the requested settings override it.
+        setting_names = values.keys() & Settings.__dataclass_fields__.keys()
+        requested = Settings(**{name: values[name] for name in setting_names})
+        # With None as the new plan, `switch_plan` keeps the plan, and only records which settings override it.
         wanted = await sales.switch_plan(
             transaction, entry, held, None, requested, ordered_by=None, backup_plan=backup_plan
         )
@@ -132,6 +133,42 @@ async def _differences(queries: Queries, instance: Instance, request: RepeatedRe
     spec, stated, placing = instance.entry, request.stated, request.placing
     member = (await backup_plans.members(queries, [spec.instance_id])).get(spec.instance_id)
     plan = await sales.plan_of(queries, spec)
+    current = _current_options(instance, backup_plan=member.plan if member else "none")
+    # The plan's outbound rules are added to the request's, without duplicates.
+    deny_out = list(dict.fromkeys([*stated.get("deny_out", ()), *(plan.deny_out if plan else ())]))
+    policy = messages.NetworkPolicy(ingress=rules.ingress(stated.get("allow", ())), egress=rules.egress(deny_out))
+    # Normalize the requested values to the form in which a first request would have stored them.
+    requested = {
+        **stated,
+        "licences": set(stated.get("licences", ())),
+        "allow": rules.allow_texts(policy),
+        "deny_out": rules.deny_out_texts(policy),
+        "memory_bytes": entries.checked_memory(stated.get("memory_bytes", spec.memory_bytes)),
+        "disk_bytes": entries.checked_disk(stated.get("disk_bytes", spec.root_disk_bytes)),
+        "backup_plan": stated.get("backup_plan") or "none",
+        "timezone": time_zones.current_name(stated.get("timezone") or ""),
+    }
+    if stated.get("firewalls") and not stated.get("allow"):
+        requested["allow"] = current["allow"]  # the firewalls decide the inbound rules
+    if stated.get("spread_group"):
+        requested["spread_group"] = (await spread_groups.find(queries, stated["spread_group"], owner=spec.owner)).name
+    if placing.network == networks.DEFAULT and (spec.plan or request.addresses):
+        requested["network"] = current["network"]  # the plan or the addresses decide the network
+    unmatched_hosts = placing.selector and await nodes.outside(queries, placing.selector, node_ids=[instance.node_id])
+    return {
+        **{name: requested[name] != value for name, value in current.items() if name in stated},
+        "addresses": _has_other_addresses(spec, request),
+        "firewalls": "firewalls" in stated and _has_other_firewalls(spec, stated["firewalls"]),
+        "selector": bool(unmatched_hosts),
+        "gpu_model": bool(placing.model) and not gpus.closest_name(instance.gpu_model, [placing.model]),
+        "join": "join" in stated and await _has_other_private_networks(queries, spec, stated["join"]),
+        "publish": "publish" in stated and _has_other_ports(spec, stated["publish"]),
+    }
+
+
+def _current_options(instance: Instance, *, backup_plan: str) -> dict[str, Any]:
+    """Return the instance's value of each option that can be compared by equality, by its API name."""
+    spec = instance.entry
     current = {
         "name": spec.name,
         "owner": spec.owner,
@@ -143,7 +180,7 @@ async def _differences(queries: Queries, instance: Instance, request: RepeatedRe
         "plan": spec.plan,
         "disk_bytes": spec.root_disk_bytes,
         "reference": spec.reference,
-        "backup_plan": member.plan if member else "none",
+        "backup_plan": backup_plan,
         "network": spec.networks[0].name,
         "node_id": instance.node_id,
         "runtime": spec.runtime,
@@ -165,36 +202,7 @@ async def _differences(queries: Queries, instance: Instance, request: RepeatedRe
     }
     if imports.is_unfinished(spec):  # the source may have been reverted since the last copy
         current["generation_id"] = spec.generation_id
-    # The plan's outbound rules are added to the request's, without duplicates.
-    deny_out = list(dict.fromkeys([*stated.get("deny_out", ()), *(plan.deny_out if plan else ())]))
-    policy = messages.NetworkPolicy(ingress=rules.ingress(stated.get("allow", ())), egress=rules.egress(deny_out))
-    # Normalize the requested values to the form in which a first request would have stored them.
-    requested = {
-        **stated,
-        "licences": set(stated.get("licences", ())),
-        "allow": rules.allow_texts(policy),
-        "deny_out": rules.deny_out_texts(policy),
-        "memory_bytes": entries.checked_memory(stated.get("memory_bytes", spec.memory_bytes)),
-        "disk_bytes": entries.checked_disk(stated.get("disk_bytes", spec.root_disk_bytes)),
-        "backup_plan": stated.get("backup_plan") or "none",
-        "timezone": time_zones.current_name(stated.get("timezone") or ""),
-    }
-    if stated.get("firewalls") and not stated.get("allow"):
-        requested["allow"] = current["allow"]  # the firewalls decide the inbound rules
-    if stated.get("spread_group"):
-        requested["spread_group"] = (await spread_groups.find(queries, stated["spread_group"], owner=spec.owner)).name
-    if placing.network == networks.DEFAULT and (spec.plan or request.addresses):
-        requested["network"] = current["network"]  # the plan or the addresses decide the network
-    outside = placing.selector and await nodes.outside(queries, placing.selector, node_ids=[instance.node_id])
-    return {
-        **{name: requested[name] != value for name, value in current.items() if name in stated},
-        "addresses": _has_other_addresses(spec, request),
-        "firewalls": "firewalls" in stated and _has_other_firewalls(spec, stated["firewalls"]),
-        "selector": bool(outside),
-        "gpu_model": bool(placing.model) and not gpus.closest_name(instance.gpu_model, [placing.model]),
-        "join": "join" in stated and await _has_other_private_networks(queries, spec, stated["join"]),
-        "publish": "publish" in stated and _has_other_ports(spec, stated["publish"]),
-    }
+    return current
 
 
 def _has_other_addresses(spec: messages.InstanceSpec, request: RepeatedRequest) -> bool:

@@ -111,10 +111,12 @@ async def begin(
     own, floating_ips = await _split_addresses(transaction, source.addresses, name=name)
     for network in sorted({address.network for address in floating_ips}):  # the host must reach their networks too
         placing = replace(placing, selector=(*placing.selector, *await networks.requirements(transaction, network)))
-    unbound = []  # the IP addresses whose new binding to the MAC address gets its host after the placement
+    # A new binding of an IP address to the MAC address names a host, so `bind_import` completes it after placement.
+    unbound = []
     if source.upstream_mac:
         leases = await _public_ipv4s(transaction, source.addresses)
         unbound = await mac_addresses.prepare_import(transaction, leases, source.mac_address, node_id=placing.node_id)
+    data_bytes = source.data_bytes or (source.disk_bytes + sum(settings.add_volumes))
     instance = await creation.create(
         asker,
         transaction,
@@ -122,7 +124,7 @@ async def begin(
         image="",
         owner=owner,
         settings=settings,
-        placing=replace(placing, data_bytes=source.data_bytes or source.disk_bytes + sum(settings.add_volumes)),
+        placing=replace(placing, data_bytes=data_bytes),
         order=order,
         join=join,
         publish=publish,
@@ -141,7 +143,8 @@ async def begin(
 
 async def host_warnings(transaction: Transaction, instance: Instance) -> list[str]:
     """Return a warning for each device of the source that the instance's host cannot, or may be unable to, emulate."""
-    hosts, devices = await capacity.hosts(transaction, node_ids=[instance.node_id]), instance.entry.kept_devices
+    hosts = await capacity.hosts(transaction, node_ids=[instance.node_id])
+    devices = instance.entry.kept_devices
     return [text for host in hosts for text in emulators.warnings(host.room, devices, node_id=host.node_id)]
 
 
@@ -251,11 +254,8 @@ def _check_uuid(uuid: str, *, noun: str = "UUID") -> None:
 async def _find_earlier_import(caller: Asker, transaction: Transaction, source: Source) -> Instance | None:
     """Return the instance of an earlier request for this source. Refuses if any other instance has its UUID."""
     for other in await instances.with_uuid(transaction, source.uuid):
-        if (
-            other.state is State.DELETING
-            or not imports.is_imported(other.entry)
-            or not await _is_visible(caller, transaction, other)
-        ):
+        is_live_import = other.state is not State.DELETING and imports.is_imported(other.entry)
+        if not (is_live_import and await _is_visible(caller, transaction, other)):
             raise await _in_use_error(caller, transaction, other, f"UUID {source.uuid}")
         return other
     return None
@@ -299,9 +299,10 @@ async def _renew_upstream_mac(caller: Asker, transaction: Transaction, earlier: 
         await mac_addresses.unbind_import(caller, transaction, earlier)
     elif source.upstream_mac:
         bindings = await mac_addresses.of_instance(transaction, earlier)
-        leases = await _public_ipv4s(transaction, source.addresses) or [
+        already_bound = [
             lease for lease, binding in bindings.items() if binding and binding.mac_address == source.mac_address
         ]
+        leases = await _public_ipv4s(transaction, source.addresses) or already_bound
         unbound = await mac_addresses.prepare_import(transaction, leases, source.mac_address, node_id=earlier.node_id)
         await mac_addresses.bind_import(caller, transaction, unbound, earlier)
 
@@ -353,7 +354,8 @@ async def _split_addresses(
         version = leases_around(text)[0].version
         own.setdefault(version, text)  # the first address of each IP version
         network, [lease] = await networks.find_network_and_leases(transaction, [text], name=None, imported=True)
-        if lease not in seen and own[version] != text:
+        is_own = own[version] == text
+        if not is_own and lease not in seen:  # two IPv6 addresses may lie in one leased prefix
             floating_name = suffixed(name, str(len(floating_ips) + 2))
             floating_ips.append(messages.FloatingAddress(name=floating_name, network=network, prefix=str(lease)))
         seen.add(lease)

@@ -33,10 +33,10 @@ def stays_in_pool(entry: messages.InstanceSpec, destination: Destination) -> boo
 
 async def check(queries: Queries, entry: messages.InstanceSpec, destination: Destination) -> None:
     """Refuse a migration that the instance's pool, or the wanted one, does not allow."""
-    name, pool = entry.name, destination.pool
+    name = entry.name
+    pool = destination.pool  # None: the disks stay where they are. An empty name: they become local.
     if pool_disks.is_pooled(entry) and not (pool_disks.is_ready(entry) and _has_one_generation(entry)):
         raise conflict(Code.INSTANCE_BUSY, f"the disks of {name} are being changed", "migrate it when that has ended")
-    # None: the disks stay where they are. An empty name: they become local.
     if pool is None:
         return
     if pool == entry.pool.name:
@@ -59,7 +59,7 @@ def spec_after_migration(
         moved.ClearField("pool")
         if destination.pool:
             moved.pool.name = destination.pool
-        elif not drop_snapshots:
+        elif not drop_snapshots:  # snapshots can be copied only to local disks
             snapshots.copy_to_target_spec(entry, to=moved)
     return moved
 
@@ -72,7 +72,10 @@ async def attach(
     *,
     node_id: str,
 ) -> MoveData:
-    """Request the new host's keys, and new disks unless it shares the pool. `moved` is from `spec_after_migration`."""
+    """Request the new host's keys, and new disks unless it shares the pool. Return the migration's updated data.
+
+    `moved` is from `spec_after_migration`, and `node_id` is the new host.
+    """
     # An empty `target_pool` means that the disks will be local.
     if not data.target_pool:
         return data

@@ -43,13 +43,13 @@ async def create(transaction: Transaction, store: SecretStore, *, pool: str) -> 
     """Store the private key of a new pool, and return the public key with which agents seal its Ceph keys."""
     key = ec.generate_private_key(ec.SECP256R1())
     value = key.private_numbers().private_value.to_bytes(_PRIVATE_KEY_BYTES)
-    await store.put_internal(transaction, name=_name_of(pool), value=value)
+    await store.put_internal(transaction, name=_private_key_name(pool), value=value)
     return pool_keys.recipient(key.public_key())
 
 
 async def delete(transaction: Transaction, *, pool: str) -> None:
     """Delete the private key of a pool that is removed."""
-    await secrets.delete(transaction, name=_name_of(pool))
+    await secrets.delete(transaction, name=_private_key_name(pool))
 
 
 async def decrypt_disk_key(
@@ -59,16 +59,17 @@ async def decrypt_disk_key(
 
     The host's spec proves nothing, because the controller adopts (copies into the database) what a host reports.
     """
-    # Read the allocation before the attachments. `storage.forgotten` releases the attachments of unknown allocations,
-    # and this order misses no such release.
+    # A restored database may not know an allocation, and `storage.forgotten` then releases its attachments. Read the
+    # allocation before the attachments, so that such a release between the two reads is not missed.
     is_known = await capacity.allocation(database, allocation_id=request.allocation_id) is not None
     ref = request.ref.removesuffix(pool_keys.REFUSED_SUFFIX)
     for attachment in await pool_disks.attachments(database, allocation_ids=[request.allocation_id]):
-        if (reference(attachment.ceph_user), attachment.node_id) == (ref, node_id) and not attachment.released:
+        is_requested_key = reference(attachment.ceph_user) == ref and attachment.node_id == node_id
+        if is_requested_key and not attachment.released:
             if not is_known:
                 raise NoSecret(SecretError.UNAVAILABLE, "the restored database has not adopted this allocation yet")
             disk = await pool_disks.get(database, attachment.disk_id)
-            private_key = disk and await store.value(database, name=_name_of(disk.pool))
+            private_key = disk and await store.value(database, name=_private_key_name(disk.pool))
             if not disk or not private_key or not attachment.sealed_key:
                 raise NoSecret(SecretError.UNAVAILABLE, "no storage agent has sent this key yet")
             await _check_no_other_writer(database, disk, allocation_id=request.allocation_id)
@@ -82,7 +83,7 @@ async def decrypt_probe_key(queries: Queries, store: SecretStore, ref: str, *, n
     """Return the key with which a host probes one of its pools. The key opens no disk."""
     for host in await pools.hosts(queries, node_id=node_id):
         if ref == pool_probes.REFERENCE_PREFIX + host.pool and not host.fence:
-            private_key = await store.value(queries, name=_name_of(host.pool))
+            private_key = await store.value(queries, name=_private_key_name(host.pool))
             if not private_key or not (sealed_key := await stored_probes.sealed_key(queries, host)):
                 raise NoSecret(SecretError.UNAVAILABLE, "no storage agent has sent this key yet")
             return _unseal(private_key, sealed_key, user=pool_probes.user(host.probe_image_id))
@@ -128,5 +129,5 @@ def _unseal(private_key: bytes, sealed_key: str, *, user: str) -> bytes:
     return pool_keys.unseal([key], sealed_key, user=user).encode()
 
 
-def _name_of(pool: str) -> str:
+def _private_key_name(pool: str) -> str:
     return f"{OWN_PREFIX}pool.{pool}"

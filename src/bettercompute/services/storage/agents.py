@@ -85,13 +85,11 @@ async def send(
     """
     connected_by_agent = await pools.get_connected_by_agent(transaction)
     # By default, avoid the agent that has just failed to fence a host, so that a failover's keys do not wait for it.
-    avoid = avoid or max(
-        (fence.failed_agents.get(pool.name, "") for fence in await fences.list_running_workflow_data(transaction)),
-        default="",
-    )
+    avoid = avoid or await _find_agent_that_failed_a_fence(transaction, pool)
     # Go round the agents so that `avoid` comes last. It is still used if no other is connected.
     first = pool.agents.index(avoid) + 1 if avoid in pool.agents else 0
-    connected = [node_id for node_id in (*pool.agents[first:], *pool.agents[:first]) if connected_by_agent.get(node_id)]
+    rotated = (*pool.agents[first:], *pool.agents[:first])
+    connected = [node_id for node_id in rotated if connected_by_agent.get(node_id)]
     if not connected:
         return None
     if kind == STORAGE_DISK_KIND and len(connected) > 1:
@@ -115,6 +113,12 @@ async def may_another_agent_succeed(
     tried = {failure.node_id, *(node_id for node_id, last in failures.items() if last.failed_at_ms > since_ms)}
     connected_by_agent = await pools.get_connected_by_agent(queries)
     return any(connected_by_agent.get(node_id) for node_id in pool.agents if node_id not in tried)
+
+
+async def _find_agent_that_failed_a_fence(queries: Queries, pool: Pool) -> str:
+    """Return an agent that has failed in a running fence workflow, or an empty text. Of several, any will do."""
+    running = await fences.list_running_workflow_data(queries)
+    return max((fence.failed_agents.get(pool.name, "") for fence in running), default="")
 
 
 async def _get_failed_at_by_failing_agent(queries: Queries, pool: Pool) -> dict[str, int]:

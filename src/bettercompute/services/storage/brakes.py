@@ -43,23 +43,15 @@ class BlockedFailover:
 
 async def list_blocked_failovers(queries: Queries) -> list[BlockedFailover]:
     """Return the VMs whose failover waits. One whose failover is in progress is left out."""
-    waiting: dict[str, BlockedFailover] = {}
-    # First the VMs whose restart on another host has begun, and is failing.
-    for workflow in await instance_workflows.running_of_type(queries, restarts.TYPE):
-        if workflow.reason and (vm := await instances.get(queries, restarts.instance_id_of(workflow))):
-            brake = (
-                RestartBlocker.AGENT_FAILS
-                if workflow.reason == RestartBlocker.AGENT_FAILS
-                else RestartBlocker.START_FAILS
-            )
-            waiting[vm.instance_id] = BlockedFailover(vm.node_id, vm.instance_id, brake, workflow.message)
-    # Then the VMs that are still on an unreachable or fenced host.
+    waiting = await _failing_restarts(queries)
+    # Add the VMs that are still on an unreachable or fenced host.
     pool_by_name = {pool.name: pool for pool in await pools.list_all(queries)}
     # The stage of each fence that is not lifted, by node id and pool name.
     stages = {
         (open_fence.node_id, open_fence.pool): open_fence.state for open_fence in await fences.list_unlifted(queries)
     }
-    for node_id in sorted({*await fences.list_unreachable_pool_hosts(queries), *(node_id for node_id, _ in stages)}):
+    hosts_with_fence = {node_id for node_id, _ in stages}
+    for node_id in sorted(hosts_with_fence.union(await fences.list_unreachable_pool_hosts(queries))):
         fencing = await fences.find_running_workflow(queries, node_id)
         for vm in filter(failover.should_run, await failover.list_pooled_vms(queries, node_id)):
             if (pool := pool_by_name.get(vm.entry.pool.name)) is None:
@@ -81,6 +73,17 @@ async def list_blocked_failovers(queries: Queries) -> list[BlockedFailover]:
     ]
 
 
+async def _failing_restarts(queries: Queries) -> dict[str, BlockedFailover]:
+    """Return, by instance id, the VMs whose restart on another host has begun, and is failing."""
+    failing: dict[str, BlockedFailover] = {}
+    for workflow in await instance_workflows.running_of_type(queries, restarts.TYPE):
+        if workflow.reason and (vm := await instances.get(queries, restarts.instance_id_of(workflow))):
+            is_agent_fault = workflow.reason == RestartBlocker.AGENT_FAILS
+            brake = RestartBlocker.AGENT_FAILS if is_agent_fault else RestartBlocker.START_FAILS
+            failing[vm.instance_id] = BlockedFailover(vm.node_id, vm.instance_id, brake, workflow.message)
+    return failing
+
+
 def _brake_on(
     vm: Instance, pool: Pool, fencing: Workflow | None, stage: Stage | None
 ) -> tuple[RestartBlocker | None, str]:
@@ -89,8 +92,8 @@ def _brake_on(
         return RestartBlocker.RESTORED, f"the database was restored: run `better-compute pools scan {pool.name}`"
     if fencing is None:
         fix = f"`better-compute capacity lost {vm.node_id}` restarts its pooled VMs elsewhere"
-        # The host is connected to the control plane, so it was listed because it cannot reach Ceph.
-        if vm.host_away_since_ms is None:
+        is_host_connected = vm.host_away_since_ms is None
+        if is_host_connected:  # so it counts as unreachable only because it cannot reach Ceph
             return RestartBlocker.POOL_UNREACHABLE, f"Ceph does not answer the host: if it answers the others, {fix}"
         brake = None if pool.failover else RestartBlocker.NO_FAILOVER  # with failover, a fence begins by itself
         return brake, f"pool {pool.name} has no failover: {fix}"

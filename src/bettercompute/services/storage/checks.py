@@ -25,7 +25,7 @@ from bettercompute.text.quoting import printable
 
 __all__: list[str] = []
 
-_UNREACHABLE: Final = "PoolUnreachable"
+_UNREACHABLE_CONDITION: Final = "PoolUnreachable"
 
 
 class Finding(NamedTuple):
@@ -39,12 +39,13 @@ class Finding(NamedTuple):
 
 async def begin(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> None:
     """Send a check to each connected agent of a pool, and request a new status of the pool."""
-    await pools.lock(transaction, (await disks.find(transaction, name)).name)
-    pool = await disks.find(transaction, name)
+    pool = await disks.find(transaction, name)  # refuses an unknown name
+    await pools.lock(transaction, pool.name)
+    pool = await disks.find(transaction, name)  # read again under the lock
     payload = messages.StorageCheckPayload(pool=pool.message)
     command_ids = []
     for node_id in pool.agents:
-        single_agent_pool = replace(pool, agents=[node_id])
+        single_agent_pool = replace(pool, agents=[node_id])  # leaves `agents.send` no other choice
         purpose = f"check of pool {name}"
         if sent := await agents.send(
             context, transaction, single_agent_pool, STORAGE_CHECK_KIND, payload, asked_by=asked_by, purpose=purpose
@@ -91,9 +92,8 @@ async def faults(queries: Queries, listed: Sequence[Pool]) -> dict[str, list[Fin
     found: dict[str, list[Finding]] = {pool.name: [] for pool in listed}
     for command_id, pool in pool_of.items():
         if (command := signed.get(command_id)) and command.node_id in pool.agents:
-            pool_findings = _findings_in(
-                messages.StorageCheckResult.FromString(command.result or b""), node_id=command.node_id
-            )
+            result = messages.StorageCheckResult.FromString(command.result or b"")
+            pool_findings = _findings_in(result, node_id=command.node_id)
             found[pool.name] += (finding for finding in pool_findings if finding.outcome in {"failed", "warning"})
     for host in await pools.hosts(queries):
         if host.problem and host.connected and host.pool in found:
@@ -103,7 +103,7 @@ async def faults(queries: Queries, listed: Sequence[Pool]) -> dict[str, list[Fin
 
 def _urgency(finding: Finding) -> tuple[str, bool]:
     """Sort failures first, and last the warning that has no remedy, because `doctor` shows only the first finding."""
-    return finding.outcome, finding.name == "key-snapshot"
+    return finding.outcome, finding.name == "key-snapshot"  # "failed" sorts before "warning"
 
 
 async def is_running(queries: Queries, pool: Pool) -> bool:
@@ -121,8 +121,9 @@ async def is_outdated(queries: Queries, pool: Pool, *, ceph_version: str, monito
     if (last := await commands.get(queries, command_id=pool.check_ids[0])) is None:
         return True
     has_changed = pool.ceph_version != ceph_version or set(pool.monitors) != set(monitors)
-    # The check was sent before the last status that still reported the old state.
-    return has_changed and last.created_at_ms <= (pool.status_at_ms or 0)
+    # A check that was sent after the previous status may have seen the new state already.
+    check_saw_old_state = last.created_at_ms <= (pool.status_at_ms or 0)
+    return has_changed and check_saw_old_state
 
 
 async def list_host_findings(queries: Queries, pool: Pool, hosts: Sequence[PoolHost]) -> list[Finding]:
@@ -138,7 +139,7 @@ async def list_host_findings(queries: Queries, pool: Pool, hosts: Sequence[PoolH
         addresses = addresses_by_host[host.node_id]
         host_conditions = await conditions.of_node(queries, node_id=host.node_id)
         active = (condition for condition in host_conditions if condition.status == conditions.TRUE)
-        unreachable = next((condition for condition in active if condition.type == _UNREACHABLE), None)
+        unreachable = next((condition for condition in active if condition.type == _UNREACHABLE_CONDITION), None)
         outcome, message = "ok", f"it writes to the pool from {host.address}"
         if host.node_id in incapable:
             outcome = "failed"

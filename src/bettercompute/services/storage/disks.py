@@ -66,8 +66,7 @@ async def check_space(queries: Queries, name: str, more_bytes: int) -> None:
         )
     provisioned = await pools.get_provisioned(queries, name)
     free_bytes = max(pool.size_bytes - provisioned.taken_bytes, 0)
-    # The Ceph cluster's id is empty until an agent has reported the pool's status.
-    if not pool.fsid:
+    if not pool.fsid:  # the Ceph cluster's id, which is empty until an agent has reported the pool's status
         problem, fix = f"no agent has reached the pool {name} yet", f"run `better-compute pools check {name}`"
     elif pool.fullness != "ok":
         problem = f"Ceph reports the pool {name} as {pool.fullness}"
@@ -161,8 +160,8 @@ async def add_empty_disks_to_spec(
     root: messages.PoolDisk | None = None,
 ) -> None:
     """Give a spec new, empty disks in a pool. Pass `root` to use an existing root disk."""
-    # The keys are volume ids. The empty key is the root disk.
-    sizes = {key: size for key, size in pool_disks.sizes(entry).items() if key or root is None}
+    # The root disk has an empty volume id. It is left out if it exists already.
+    sizes = {volume_id: size for volume_id, size in pool_disks.sizes(entry).items() if volume_id or root is None}
     await reserve(transaction, pool, sum(sizes.values()))
     entry.pool.CopyFrom(messages.InstancePool(name=pool, disks=[] if root is None else [root]))
     for volume_id, size_bytes in sizes.items():
@@ -249,16 +248,10 @@ async def specs_with_signed_disks(
     attachments = unreleased_attachments(
         await stored.attachments(queries, allocation_ids=[spec.allocation_id for spec in entries])
     )
-    ceph_users = {
-        (attachment.allocation_id, attachment.disk_id): attachment.ceph_user
-        for attachment in attachments
-        # Empty until an agent has made the key.
-        if attachment.sealed_key
-    }
-    rows = {
-        disk.disk_id: disk
-        for disk in await stored.get_many(queries, {attachment.disk_id for attachment in attachments})
-    }
+    with_key = [attachment for attachment in attachments if attachment.sealed_key]  # an agent has made their keys
+    ceph_users = {(attachment.allocation_id, attachment.disk_id): attachment.ceph_user for attachment in with_key}
+    disk_ids = {attachment.disk_id for attachment in attachments}
+    rows = {disk.disk_id: disk for disk in await stored.get_many(queries, disk_ids)}
     copies = [messages.InstanceSpec.FromString(spec.SerializeToString()) for spec in entries]
     for spec in copies:
         for disk in spec.pool.disks:

@@ -71,8 +71,7 @@ class Importer:
 
     def __init__(self, instance: ImportingInstance, pool: InstanceDisks, around: Surroundings) -> None:
         self._instance = instance
-        self._pool = pool
-        """The instance's disks in a storage pool."""
+        self._pooled_disks = pool
         self._around = around
         self._writers: dict[str, _Writer] = {}
         self._resume_points: dict[str, tuple[DiskRequest, int]] = {}
@@ -94,10 +93,10 @@ class Importer:
         """Close the disks to writers for good. Fails unless each has had a last (verified) pass."""
         await self._require_verified()  # check first, so that an unfinished disk's writer is not ended
         try:
-            await self.stop_writers(_closed())
+            await self.stop_writers(_not_importing_error())
             await self._require_verified()  # a writer may have begun a new pass meanwhile
             # Store the firmware's state in the pool first: once its disks count as filled, any host may boot them.
-            await self._pool.save_firmware()
+            await self._pooled_disks.save_firmware()
             filled = tuple(sorted(disk.disk_id for disk in self._spec.pool.disks))
             await self._instance.store(import_open=False, made=True, filled_disks=filled)
         finally:
@@ -133,19 +132,20 @@ class Importer:
         earlier_request, next_block = self._resume_points.get(name, (None, 0))
         first_block = next_block if earlier_request == request else 0
 
-        def note_stored(end: int) -> None:
+        def set_resume_point(end: int) -> None:
             self._resume_points[name] = request, end
 
-        note_stored(first_block)
+        set_resume_point(first_block)
         # A pass that is not the last one shows that the source has run again, which outdates all disks.
-        await imports.set_verified(spec, [name] if request.last else self._disk_names(), verified=False)
-        # Use a new hash key for each tunnel, so that a guest cannot learn about the key from which of its changes an
-        # earlier tunnel detected.
-        # A client whose pass id lacks the prefix takes no key, so the key stays empty.
-        key = secrets.token_bytes(KEY_BYTES) if request.pass_id.startswith(KEYED_PREFIX) else b""
+        outdated_disks = [name] if request.last else self._disk_names()
+        await imports.set_verified(spec, outdated_disks, verified=False)
+        # Blocks are compared by keyed hashes. Each tunnel gets a new key, because a guest could learn about an old one
+        # by watching which of its changes were detected.
+        client_supports_key = request.pass_id.startswith(KEYED_PREFIX)
+        key = secrets.token_bytes(KEY_BYTES) if client_supports_key else b""
         async with open_blocks(imports.open(spec, name, await self._image_of(name))) as disk:
             await DiskPass(
-                line, disk, first_block=first_block, is_last=request.last, on_stored=note_stored, key=key
+                line, disk, first_block=first_block, is_last=request.last, on_stored=set_resume_point, key=key
             ).run()
         if request.last:
             await imports.set_verified(spec, [name], verified=True)
@@ -154,10 +154,10 @@ class Importer:
         """Return a disk's image, if it is in a pool. The UEFI variables belong to the root disk."""
         if not self._spec.HasField("pool"):
             return None
-        images = {image.volume_id: image for image in await self._pool.images()}
-        await self._pool.check_cluster_reachable()
-        # The root disk's volume id is the empty string.
-        return images.get(disk, images[""])
+        images = {image.volume_id: image for image in await self._pooled_disks.images()}
+        await self._pooled_disks.check_cluster_reachable()
+        root_image = images[""]  # the root disk has an empty volume id
+        return images.get(disk, root_image)
 
     async def _wait_for_disks(self) -> None:
         situation, clock = self._instance.situation, asyncio.get_running_loop().time
@@ -183,7 +183,7 @@ class Importer:
     def _require_open(self) -> None:
         record = self._instance.situation.record
         if record is None or record.deleted or not record.import_open:
-            raise _closed()
+            raise _not_importing_error()
         if self._refusal is not None:
             raise InstanceFailed(self._refusal.reason, self._refusal.message)
 
@@ -210,6 +210,6 @@ class Importer:
         return imports
 
 
-def _closed() -> InstanceFailed:
+def _not_importing_error() -> InstanceFailed:
     problem = "it is not being imported, so its host lets nobody write to its disks"
     return InstanceFailed("not-importing", f"{problem}: delete it if you want to import its source again")

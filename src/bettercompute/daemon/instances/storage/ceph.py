@@ -29,10 +29,9 @@ OBJECT_BYTES_MAX: Final = 16 << 20
 
 # /run is in memory, so the key files below it never reach a disk.
 _PRIVATE: Final = Path("/run/bcd-instances")
-# The time limits for a test of whether the cluster answers, and for any other short call.
-_REACH_S: Final = 8
-_CALL_S: Final = 30
-_RUNS_MAX: Final = 3
+_REACH_S: Final = 8  # the timeout of a test of whether the cluster answers
+_CALL_TIMEOUT_S: Final = 30
+_ATTEMPTS_MAX: Final = 3
 _KEY_REFUSED: Final = "connect to cluster: (13)"
 # An OSD has blocklisted the address.
 _BLOCKLISTED: Final = re.compile(r"\(108\) Cannot send after")
@@ -73,7 +72,7 @@ class Access:
         """The image's file name for qemu-img. It forces the raw format, so the guest's data is never parsed."""
         return "json:" + json.dumps({"driver": "raw", "file": self.qemu_options})
 
-    async def run(self, program: str, *arguments: str | Path, timeout_s: float = _CALL_S) -> str:
+    async def run(self, program: str, *arguments: str | Path, timeout_s: float = _CALL_TIMEOUT_S) -> str:
         """Run `rbd` or `rados`, and return its output. The request must be one that can be repeated."""
         return await _run_client(program, *self.arguments, *arguments, timeout_s=timeout_s)
 
@@ -113,9 +112,9 @@ class Ceph:
                 await access.run(
                     "rados", "--no-mon-config", f"--client-mount-timeout={_REACH_S}", *header, timeout_s=2 * _REACH_S
                 )
-                # The write is larger than a jumbo frame, so that a wrong MTU shows. It has ones: Ceph may skip zeros.
+                # Write more than a jumbo frame, so that a wrong MTU shows. Ceph may skip zeros, so write ones.
                 write = ("bench", "-w", "-c", "1", "-s", "64k", "--pattern=1", "-t", "none", access.qemu_name)
-                await _run_client("qemu-img", *write, timeout_s=_CALL_S)
+                await _run_client("qemu-img", *write, timeout_s=_CALL_TIMEOUT_S)
             except ProgramFailed as failure:
                 return await diagnosis.explain(failure.problem, image, address=address)
         return ""
@@ -125,7 +124,7 @@ class Ceph:
         async with self.opened(image) as access:
             start = access.folder / "start"
             await _run_client(
-                "qemu-img", "dd", "bs=1M", "count=1", f"if={access.qemu_name}", f"of={start}", timeout_s=_CALL_S
+                "qemu-img", "dd", "bs=1M", "count=1", f"if={access.qemu_name}", f"of={start}", timeout_s=_CALL_TIMEOUT_S
             )
             return not start.read_bytes().strip(b"\0")
 
@@ -135,7 +134,7 @@ class Ceph:
             with translate_program_failure():
                 # Not `rbd info`, which also reads objects of the pool that the key does not allow.
                 query = ("qemu-img", "info", "--output=json", access.qemu_name)
-                return int(json.loads(await _run_client(*query, timeout_s=_CALL_S))["virtual-size"])
+                return int(json.loads(await _run_client(*query, timeout_s=_CALL_TIMEOUT_S))["virtual-size"])
 
     async def write(self, image: PoolImage, source: Path, source_format: str) -> None:
         """Overwrite the start of an image with a disk that has passed its checks."""
@@ -150,7 +149,7 @@ class Ceph:
         async with self.opened(image) as access:
             with translate_program_failure():
                 try:
-                    await access.run("rados", *_whole_object("get", image, name), access.folder / "object")
+                    await access.run("rados", *_object_arguments("get", image, name), access.folder / "object")
                 except ProgramFailed as failure:
                     if _MISSING.search(failure.problem):
                         return None
@@ -163,7 +162,7 @@ class Ceph:
         async with self.opened(image) as access:
             (access.folder / "object").write_bytes(content)
             with translate_program_failure():
-                await access.run("rados", *_whole_object("put", image, name), access.folder / "object")
+                await access.run("rados", *_object_arguments("put", image, name), access.folder / "object")
 
     async def _exists(self, image: PoolImage, name: str) -> bool:
         async with self.opened(image) as access:
@@ -178,7 +177,7 @@ class Ceph:
 
 async def _run_client(*argv: str | Path, timeout_s: float) -> str:
     """Run a Ceph client, and retry if it crashes. It does so now and then, mostly while it stops its threads."""
-    for _ in range(_RUNS_MAX - 1):
+    for _ in range(_ATTEMPTS_MAX - 1):
         try:
             return await run_program(*DIES_WITH_BCD, *argv, timeout_s=timeout_s)
         except ProgramFailed as failure:
@@ -188,7 +187,7 @@ async def _run_client(*argv: str | Path, timeout_s: float) -> str:
     return await run_program(*DIES_WITH_BCD, *argv, timeout_s=timeout_s)
 
 
-def _whole_object(verb: str, image: PoolImage, name: str) -> tuple[str, ...]:
+def _object_arguments(verb: str, image: PoolImage, name: str) -> tuple[str, ...]:
     """Return the `rados` arguments to get or put an object in one request.
 
     The object's name begins with the image's data prefix, because the key cannot write elsewhere.

@@ -26,7 +26,7 @@ __all__: list[str] = []
 # Linux waits five seconds before it gives a PCIe device up.
 _UNPLUG_POLLS: Final = 10
 _UNPLUG_PAUSE_S: Final = 1.0
-_REFETCH_S: Final = 5
+_REFETCH_TIMEOUT_S: Final = 5
 # A running QEMU cannot be given a new key. So when a key is replaced, the host stores the old one until the next boot,
 # under its reference plus this suffix.
 _GUEST_KEY_SUFFIX: Final = ".of-guest"
@@ -75,13 +75,14 @@ class InstanceDisks:
     async def refetch_keys(self) -> bool:
         """Fetch the keys again after Ceph has refused one. Return whether the control plane still hands them out.
 
-        The first request only makes the storage agent reread the keys from Ceph. A later call gets the new keys.
+        `REFUSED_SUFFIX` tells the control plane of the refusal, and it has the storage agent reread the keys from Ceph.
+        So the first call still gets the old keys, and a later call gets the new ones.
         """
         stored = await self.stored_keys()
         changed: dict[str, bytes] = {}
         for ref in [disk.key_ref for disk in self._record.entry.pool.disks if disk.key_ref in stored]:
             try:
-                async with asyncio.timeout(_REFETCH_S):
+                async with asyncio.timeout(_REFETCH_TIMEOUT_S):
                     key = await self._secret(ref + REFUSED_SUFFIX)
             except InstanceFailed, TimeoutError:
                 return False
@@ -96,7 +97,8 @@ class InstanceDisks:
     async def report_outdated_keys(self) -> None:
         """Report whether the running guest has a key that was replaced since its start."""
         stored, situation = await self.stored_keys(), self._instance.situation
-        has_old_key = any(stored.get(ref + _GUEST_KEY_SUFFIX, key) != key for ref, key in stored.items())
+        keys_at_boot = {ref: stored.get(ref + _GUEST_KEY_SUFFIX, key) for ref, key in stored.items()}
+        has_old_key = keys_at_boot != stored
         if situation.has_old_key != has_old_key:
             situation.has_old_key = has_old_key
             self._host.report_soon()
@@ -116,7 +118,8 @@ class InstanceDisks:
             raise InstanceFailed(
                 "import-incomplete", f"{problem}: {imports.fix_for_unfinished_import(self._record.entry)}"
             )
-        if not self._record.rests:  # `rests`: the guest should be stopped
+        should_run = not self._record.rests
+        if should_run:
             for image in images:
                 await self._require_reachable(image)
         await self._pools.disks.fetch(self._record.entry, self._unfilled(images), self._secret)
@@ -129,8 +132,8 @@ class InstanceDisks:
             await self._require_reachable(image)
             async with self._host.places.copying():
                 await self._pools.disks.fill(self._record.entry, image)
-            await self._note_filled([image])
-        await self._note_filled(images)  # also those that start empty
+            await self._record_filled([image])
+        await self._record_filled(images)  # also those that start empty
 
     async def prepare(self, seed: Seed) -> tuple[Disk, ...]:
         """Make the files for the next boot, and return the disks. `fill` precedes it."""
@@ -158,10 +161,10 @@ class InstanceDisks:
         """Store the firmware's state in the pool, unless another host may own the disks by now."""
         async with self._firmware_lock:
             record, is_fenced = self._record, self._instance.situation.fenced
-            # In a migration, only the host that has the guest's IP addresses owns the disks. `shares_disks` means
-            # that the migration has left this allocation behind.
-            is_own = record.has_addresses and not (record.deleted or record.shares_disks or is_fenced)
-            if is_own and (root := await self.root_image_if_key_stored()) is not None:
+            # In a migration, only the host that has the guest's IP addresses owns the disks.
+            has_migrated_away = record.shares_disks
+            owns_disks = record.has_addresses and not (record.deleted or has_migrated_away or is_fenced)
+            if owns_disks and (root := await self.root_image_if_key_stored()) is not None:
                 await self._pools.disks.save_firmware(self._record.entry, root)
 
     async def change_volumes(self) -> None:
@@ -177,15 +180,7 @@ class InstanceDisks:
         await self.record_closed_images()
         images = await self.images()
         if new := [image for image in images if image.disk_id not in plugged]:
-            # Hot-plug works neither for a root disk nor for an imported VM that keeps its original virtual hardware.
-            is_root_new = not new[0].volume_id
-            if kept_devices.are_in_use(spec) or is_root_new:
-                raise PoolPending("the guest gets this disk only when it boots: restart the instance")
-            self._require_not_open_elsewhere(new)
-            if unfilled := self._unfilled(new):
-                await self._pools.disks.fetch(spec, unfilled, self._secret)
-            await self.fill()
-            self._require_fill_confirmed()
+            await self._prepare_hot_plug(spec, new)
         plan = Plan(entry=spec, disks=self._pools.disks.attached(spec, images), tap=None)
         await self._require_reachable((new or images)[0])
         async with self._host.places.quick:
@@ -196,7 +191,7 @@ class InstanceDisks:
         await self._instance.store(volumes_ms=spec.changed_at_ms)
 
     async def record_closed_images(self) -> None:
-        """Reduce the record's possibly open disks (`held_disks`) to those that the spec lists."""
+        """Record that the guest can have no other disks open than the spec's. Call it after the others are closed."""
         if set(self._record.held_disks) != (listed := pool_choice.allowed_disk_ids(self._record.entry)):
             await self._instance.store(held_disks=tuple(sorted(listed)))
 
@@ -243,7 +238,7 @@ class InstanceDisks:
         disk_ids = pool_choice.disks_not_confirmed_filled(self._record.entry).difference(self._record.filled_disks)
         return [image for image in images if image.disk_id in disk_ids]
 
-    async def _note_filled(self, images: Sequence[PoolImage]) -> None:
+    async def _record_filled(self, images: Sequence[PoolImage]) -> None:
         known = {*self._record.filled_disks, *(image.disk_id for image in images)}
         filled = tuple(sorted(disk.disk_id for disk in self._record.entry.pool.disks if disk.disk_id in known))
         if filled != self._record.filled_disks:
@@ -270,7 +265,20 @@ class InstanceDisks:
             fix = "check the cluster's health, and the host's address in `capacity pool`"
             raise InstanceFailed("pool-unreachable", f"the storage pool does not answer the host: {fix}")
 
+    async def _prepare_hot_plug(self, spec: messages.InstanceSpec, new: Sequence[PoolImage]) -> None:
+        """Fill the disks that the running guest is about to get, and fail unless it may have them now."""
+        # Hot-plug works neither for a root disk nor for an imported VM that keeps its original virtual hardware.
+        is_root_new = not new[0].volume_id
+        if kept_devices.are_in_use(spec) or is_root_new:
+            raise PoolPending("the guest gets this disk only when it boots: restart the instance")
+        self._require_not_open_elsewhere(new)
+        if unfilled := self._unfilled(new):
+            await self._pools.disks.fetch(spec, unfilled, self._secret)
+        await self.fill()
+        self._require_fill_confirmed()
+
     async def _unplug(self, disk_ids: Collection[str]) -> None:
+        """Detach volumes, and fail unless the guest releases them in time."""
         spec, plugs = self._record.entry, self._pools.plugs
         if not kept_devices.are_in_use(spec):  # an imported VM's original virtual hardware has no hot-plug
             await self.check_cluster_reachable()

@@ -51,7 +51,7 @@ class InstanceSnapshots:
         running: bool,
         secret: Callable[[str], Awaitable[bytes]],
         progress: Callable[[str, int | None], Awaitable[None]],
-        tracked_ids: Sequence[str] = (),  # noqa: ARG002 - the control plane keeps their snapshots
+        tracked_ids: Sequence[str] = (),  # noqa: ARG002 - the control plane keeps these backups' snapshots in Ceph
     ) -> messages.BackupManifest:
         """Take a snapshot and upload it as a backup, incrementally if possible. Return its manifest."""
         images = await self._disks.images()
@@ -69,11 +69,8 @@ class InstanceSnapshots:
         if any(sizes.get(parent) != sizes.get(name) for sizes in sizes_per_disk):
             parent = ""
         manifest = messages.BackupManifest(order=order, incremental=bool(parent), quiesced=is_quiesced)
-        # `why_whole` tells the user why this is a full backup.
-        if parent:
-            manifest.why_whole = ""
-        else:
-            manifest.why_whole = order.why_whole or (_NO_PARENT if order.parent_id else "")
+        full_backup_reason = order.why_whole or (_NO_PARENT if order.parent_id else "")
+        manifest.why_whole = "" if parent else full_backup_reason
         source = PoolBackupSource(images=backed_up, snapshot=name, parent=parent)
         await self._pool_snapshots.back_up(entry, manifest, source, secret=secret, progress=progress)
         return manifest
@@ -85,9 +82,8 @@ class InstanceSnapshots:
             await self._disks.check_cluster_reachable()
             if not running:
                 await self._pool_snapshots.load_firmware(entry, images[0])
-                # The spec has requested a revert at some time. `_revert` finds out whether it is still to be done.
                 if entry.reverted_at_ms:
-                    await self._revert(entry, images)
+                    await self._revert_unless_done(entry, images)
             for snapshot in entry.snapshots:
                 if snapshot.deleted:
                     await self._pool_snapshots.drop_firmware(entry, images[0], snapshot.taken_at_ms)
@@ -98,8 +94,8 @@ class InstanceSnapshots:
         except PoolPending:
             raise
         except InstanceFailed as failure:
-            way_out = "revert --cancel" if entry.revert_to_ms else "snapshot --remove"
-            fix = f"it is tried again, until `instances {way_out}` gives it up"
+            cancel_command = "revert --cancel" if entry.revert_to_ms else "snapshot --remove"
+            fix = f"it is tried again, until `instances {cancel_command}` gives it up"
             reason = SNAPSHOT_LATE if failure.reason == SNAPSHOT_LATE else "snapshot-failed"
             raise InstanceFailed(reason, f"{failure.message}: {fix}") from None
 
@@ -130,17 +126,17 @@ class InstanceSnapshots:
             limit_s = held_limit_s if is_held else _UNHELD_S_MAX
             try:
                 async with asyncio.timeout(limit_s):
-                    name = await self._ask(subject, images)
+                    name = await self._request_and_wait(subject, images)
             except TimeoutError:
                 problem = f"the storage agent has not taken a snapshot within {limit_s} seconds"
                 raise InstanceFailed(SNAPSHOT_LATE if is_held else "snapshot-failed", problem) from None
-        # `has_lasted`: the guest stayed held until the snapshot was taken.
-        if running and has_several_disks and not hold.has_lasted:
+        was_held_throughout = hold.has_lasted
+        if running and has_several_disks and not was_held_throughout:
             raise InstanceFailed("interrupted", "the guest has not stood still for the snapshot of its disks")
-        is_clean = not running or (hold.is_frozen and hold.has_lasted)
+        is_clean = not running or (hold.is_frozen and was_held_throughout)
         return name, is_clean
 
-    async def _ask(self, subject: str, images: Sequence[PoolImage]) -> str:
+    async def _request_and_wait(self, subject: str, images: Sequence[PoolImage]) -> str:
         """Request a snapshot under a new name, and wait until all images have it.
 
         No image had that name before, so the snapshot was taken during this call.
@@ -161,7 +157,7 @@ class InstanceSnapshots:
             self._around.report_soon()
         return name
 
-    async def _revert(self, spec: messages.InstanceSpec, images: Sequence[PoolImage]) -> None:
+    async def _revert_unless_done(self, spec: messages.InstanceSpec, images: Sequence[PoolImage]) -> None:
         """Revert all disks or none. If the revert was cancelled, only undo what an earlier attempt has done.
 
         `reverted_at_ms` identifies the request. `revert_to_ms` identifies the target snapshot, and is 0 after a cancel.
@@ -180,13 +176,14 @@ class InstanceSnapshots:
         is_resuming = spec.revert_to_ms and unfinished_subject == undo_subject
         if unfinished_subject and not is_resuming:
             await self._undo(note, images)
-        if not spec.revert_to_ms:
+        if not spec.revert_to_ms:  # the revert was cancelled
             return
         snapshot = next(snapshot for snapshot in spec.snapshots if snapshot.taken_at_ms == spec.revert_to_ms)
         reverted_images = _images_in(snapshot, images)
         listed = await self._snapshot_sizes(reverted_images)
         if not (target := pool_snapshots.last_attempt_on_all_disks(f"{SNAPSHOT}{spec.revert_to_ms}", listed)):
             raise InstanceFailed("snapshot-failed", "the storage pool does not have the snapshot of every disk")
+        # A resumed revert reuses its undo snapshot, because the disks may be half reverted by now.
         if not (undo_snapshot := pool_snapshots.last_attempt_on_all_disks(undo_subject, listed)):
             undo_snapshot, _ = await self._take(undo_subject, reverted_images, running=False)
         await self._pool_snapshots.write_note(root, undo_snapshot)

@@ -47,7 +47,7 @@ class SimulatedPools:
         """The guests of these allocations are paused for a snapshot, and begin no write."""
         self._download = download
         self._test_hook = call
-        self._fetched: dict[str, bytes] = {}
+        self._content_by_disk_id: dict[str, bytes] = {}
 
     def ports(self, upload: Upload) -> Pools:
         """Return the host's interfaces for storage pools. Backups go to `upload`."""
@@ -90,11 +90,15 @@ class SimulatedPools:
     def adopt_migrated_guest(self, allocation_id: str) -> None:
         """Count all earlier writes as a migrated guest's own, so that its next write is not seen as a conflict."""
         with self.ceph.now() as state:
-            for client in map(state.clients.__getitem__, _clients(state, f"{allocation_id}/")):
+            for name in _clients(state, f"{allocation_id}/"):
+                client = state.clients[name]
                 client.known_writes = state.images[client.image].writes
 
     def renew(self, allocation_ids: Collection[str]) -> None:
-        """Renew the RBD watchers of guests that are simulated by files. They expire unless this call is repeated."""
+        """Keep guests listed as RBD watchers for another `WATCH_MS`.
+
+        A guest of the runtime `files` has no process, so only the end of these calls shows that its host has died.
+        """
         with self.ceph.now() as state:
             for name, client in state.clients.items():
                 if name.partition("/")[0] in allocation_ids:
@@ -117,8 +121,9 @@ class SimulatedPools:
     async def probe(self, image: PoolImage, address: str) -> str:
         """Return why a write with a probe's key would fail."""
         with self.ceph.now() as state:
-            # `state.cut` has the IP addresses that are cut off from the cluster.
-            if address in state.cut or state.stalled or state.full or self.address not in ("", address):
+            is_cut_off = address in state.cut
+            host_has_address = self.address in ("", address)
+            if is_cut_off or state.stalled or state.full or not host_has_address:
                 return "the simulated storage pool does not answer the host"
             user = state.probes.get(image.user)
             if user is None or user.key != image.key.decode() or address in state.blocklist:
@@ -131,14 +136,14 @@ class SimulatedPools:
         # The root disk has an empty volume id.
         sources = {"": entry.image} | {volume.volume_id: volume.image for volume in entry.volumes}
         for image in unfilled:
-            self._fetched[image.disk_id] = await self._download(entry, sources[image.volume_id], secret)
+            self._content_by_disk_id[image.disk_id] = await self._download(entry, sources[image.volume_id], secret)
 
     async def fill(self, entry: messages.InstanceSpec, image: PoolImage) -> None:
         """Overwrite an image with what `fetch` has downloaded. The test hook `call` sees this as `copy`."""
         await self._test_hook("copy", entry.allocation_id)
         await self._connect([image], needs_space=True)
         with self.ceph.now() as state:
-            state.overwrite(image.name, self._fetched.pop(image.disk_id))
+            state.overwrite(image.name, self._content_by_disk_id.pop(image.disk_id))
 
     async def prepare(self, entry: messages.InstanceSpec, images: Sequence[PoolImage], seed: Seed) -> tuple[Disk, ...]:  # noqa: ARG002 - guests read none
         """Return the disks."""
@@ -209,6 +214,7 @@ class SimulatedPools:
         return state.answer(image.name, user=image.user, key=image.key.decode(), address=self._address(state, image))
 
     def _address(self, state: CephState, image: PoolImage) -> str:
+        """Return the host's IP address. A host without a fixed one takes the address that the image's key requires."""
         return self.address or (state.users[image.user].address if image.user in state.users else "")
 
 

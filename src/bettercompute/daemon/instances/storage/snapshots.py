@@ -32,10 +32,10 @@ from bettercompute.protocol import messages
 
 __all__: list[str] = []
 
-_NOTE: Final = "bettercompute.revert"
-_CLUSTER_BYTES: Final = 64 << 10
-_OBJECT_BYTES: Final = 4 << 20
-_WHOLE_IMAGE_S: Final = 12 * 3600
+_REVERT_NOTE_KEY: Final = "bettercompute.revert"
+_QCOW2_CLUSTER_BYTES: Final = 64 << 10
+_RBD_OBJECT_BYTES: Final = 4 << 20
+_WHOLE_IMAGE_TIMEOUT_S: Final = 12 * 3600
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,18 +76,20 @@ class CephSnapshots:
 
     async def roll_back(self, image: PoolImage, name: str) -> None:
         """Roll an image back to a snapshot. Ceph also restores the snapshot's size, so grow the image again."""
-        await self._rbd(image, "snap", "rollback", "--no-progress", f"{image.name}@{name}", timeout_s=_WHOLE_IMAGE_S)
+        await self._rbd(
+            image, "snap", "rollback", "--no-progress", f"{image.name}@{name}", timeout_s=_WHOLE_IMAGE_TIMEOUT_S
+        )
         if await self._disks.ceph.size_of(image) < image.size_bytes:
             await self._rbd(image, "resize", "--no-progress", f"--size={image.size_bytes}B", image.name)
 
     async def note(self, root: PoolImage) -> str:
         """Return the note from the image's metadata. Empty: there is none."""
         found = json.loads(await self._rbd(root, "image-meta", "list", "--format=json", root.name) or "{}")
-        return str(found.get(_NOTE, ""))
+        return str(found.get(_REVERT_NOTE_KEY, ""))
 
     async def write_note(self, root: PoolImage, text: str) -> None:
         """Write the note into the image's metadata."""
-        await self._rbd(root, "image-meta", "set", root.name, _NOTE, text)
+        await self._rbd(root, "image-meta", "set", root.name, _REVERT_NOTE_KEY, text)
 
     async def load_firmware(self, entry: messages.InstanceSpec, root: PoolImage) -> None:
         """Fetch the firmware's files."""
@@ -124,9 +126,10 @@ class CephSnapshots:
     ) -> None:
         """Stream a full backup straight from Ceph. An incremental one passes through a local file, disk by disk."""
         order = manifest.order
+        # The root disk is in Ceph. Its local path only names the instance's other files, such as the firmware's.
         root = self._disks.path_of(entry, source.images[0])
         transfer = self._chains.transfer(order.plan, order.bits_per_second, secret, progress)
-        copy = root.with_name(f"{COPY_PREFIX}{order.backup_id}.qcow2")
+        scratch = root.with_name(f"{COPY_PREFIX}{order.backup_id}.qcow2")
         manifest.compressed = True
         with file_errors():
             small_files = await asyncio.to_thread(read_non_disk_files, root, entry, order)
@@ -135,27 +138,28 @@ class CephSnapshots:
             async with contextlib.AsyncExitStack() as stack:
                 if manifest.incremental:
                     # The local file holds one disk's changes at a time. Without space for it, make a full backup.
-                    most_bytes = max(sum(map(len, disk.extents)) for disk in disks)
+                    largest_change_bytes = max(sum(map(len, disk.extents)) for disk in disks)
                     try:
-                        await stack.enter_async_context(self._files.space.borrow(file_bytes_max(most_bytes)))
+                        await stack.enter_async_context(self._files.space.borrow(file_bytes_max(largest_change_bytes)))
                     except InstanceFailed:
                         manifest.incremental, manifest.why_whole = False, NO_SPACE
-                        # Measure again without a parent snapshot, which gives all data instead of the changes.
-                        disks = [await self._measure(image, replace(source, parent="")) for image in source.images]
+                        full_source = replace(source, parent="")
+                        disks = [await self._measure(image, full_source) for image in source.images]
                 for disk in disks:
                     async with self._disks.ceph.opened(disk.image) as access:
-                        work = _upload(transfer, manifest, disk, access, snapshot=source.snapshot, copy=copy)
+                        work = _upload(transfer, manifest, disk, access, snapshot=source.snapshot, copy=scratch)
                         # `give_way` aborts the upload if guests need the space that the local file takes.
-                        await run_with_background(work, self._files.space.give_way(lambda: [copy]))
+                        await run_with_background(work, self._files.space.give_way(lambda: [scratch]))
         for kind, content in small_files.items():
             if content:
                 await transfer.write(manifest, messages.BackupFile(format=kind, unpacked_bytes=len(content)), content)
 
     async def _measure(self, image: PoolImage, source: PoolBackupSource) -> _Disk:
+        """Return an image's size and the extents to back up: its changes since the parent, or else all its data."""
         size_bytes = (await self.listed(image))[source.snapshot]
         since = [f"--from-snap={source.parent}"] if source.parent else []
         snapshot = f"{image.name}@{source.snapshot}"
-        found = await self._rbd(image, "diff", "--format=json", *since, snapshot, timeout_s=_WHOLE_IMAGE_S)
+        found = await self._rbd(image, "diff", "--format=json", *since, snapshot, timeout_s=_WHOLE_IMAGE_TIMEOUT_S)
         extents = await asyncio.to_thread(lambda: align_to_qcow2_clusters(json.loads(found), size_bytes=size_bytes))
         return _Disk(image=image, size_bytes=size_bytes, extents=extents)
 
@@ -169,7 +173,8 @@ def align_to_qcow2_clusters(extents: Iterable[Mapping[str, int]], *, size_bytes:
     """Widen the extents from `rbd diff`, also discarded ones, to whole qcow2 clusters, sorted and without overlap."""
     found: list[range] = []
     for start, end in sorted((extent["offset"], extent["offset"] + extent["length"]) for extent in extents):
-        rounded_down, rounded_up = start - start % _CLUSTER_BYTES, end + -end % _CLUSTER_BYTES
+        rounded_down = start - start % _QCOW2_CLUSTER_BYTES
+        rounded_up = end + -end % _QCOW2_CLUSTER_BYTES
         first = max(rounded_down, found[-1].stop if found else 0)
         stop = min(rounded_up, size_bytes)
         if first < stop:
@@ -180,6 +185,7 @@ def align_to_qcow2_clusters(extents: Iterable[Mapping[str, int]], *, size_bytes:
 async def _upload(
     transfer: Transfer, manifest: messages.BackupManifest, disk: _Disk, access: Access, *, snapshot: str, copy: Path
 ) -> None:
+    """Upload one disk: the whole snapshot, or for an incremental backup its changes by way of the local file `copy`."""
     # A restore reserves `used_bytes` of space. An incremental backup gives the disk's size as an upper bound, because
     # the exact number would take another scan of the whole image.
     used_bytes = disk.size_bytes if manifest.incremental else sum(map(len, disk.extents))
@@ -203,19 +209,19 @@ async def _copy_changes(disk: _Disk, access: Access, *, snapshot: str, target: P
     The snapshot is the file's backing image. With `--copy-on-read`, reading a cluster copies it into the file.
     """
     target.touch(0o600)  # noqa: ASYNC240 - it is quick
-    await qemu_img("create", "-f", "qcow2", f"-ocluster_size={_CLUSTER_BYTES}", target, str(disk.size_bytes))
+    await qemu_img("create", "-f", "qcow2", f"-ocluster_size={_QCOW2_CLUSTER_BYTES}", target, str(disk.size_bytes))
     backing = {"driver": "raw", "file": access.qemu_options | {"snapshot": snapshot}}
     node = {"driver": "qcow2", "file": {"driver": "file", "filename": str(target)}, "backing": backing}
     # Unlike `aio_read`, a `read` that fails shows in the exit status.
     reads = "".join(
-        f"read -q {start} {min(_OBJECT_BYTES, extent.stop - start)}\n"
+        f"read -q {start} {min(_RBD_OBJECT_BYTES, extent.stop - start)}\n"
         for extent in disk.extents
-        for start in extent[::_OBJECT_BYTES]
+        for start in range(extent.start, extent.stop, _RBD_OBJECT_BYTES)
     )
     with translate_program_failure():
         try:
             program = (*DIES_WITH_BCD, "qemu-io", "--copy-on-read", "--cache=writeback", f"json:{json.dumps(node)}")
-            await run_program(*program, stdin=f"{reads}flush\n".encode(), timeout_s=_WHOLE_IMAGE_S)
+            await run_program(*program, stdin=f"{reads}flush\n".encode(), timeout_s=_WHOLE_IMAGE_TIMEOUT_S)
         except ProgramFailed as failure:
             if failure.is_disk_full:
                 raise disk_full() from None

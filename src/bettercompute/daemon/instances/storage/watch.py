@@ -34,8 +34,8 @@ _log = structlog.get_logger("bcd.instances")
 
 POOL_UNREACHABLE: Final = "PoolUnreachable"
 
-_PROBE_S: Final = 10.0
-_UPDATE_S: Final = 2.0
+_PROBE_INTERVAL_S: Final = 10.0
+_UPDATE_INTERVAL_S: Final = 2.0
 # An OSD that fails is replaced within about 25 seconds.
 _UNREACHABLE_MS: Final = 45_000
 # Isolation lasts this long after the gateway is back, because the host may still have to receive its fence and stop
@@ -73,9 +73,11 @@ class PoolWatch:
         """When each pool last answered, on the monotonic clock."""
         # Start as if the gateway's timeout had already passed. An earlier bcd process may have isolated the guests, and
         # a restart must not reconnect them.
-        self._last_gateway_contact_ms = self._last_without_gateway_ms = around.clock.monotonic_ms() - WITHOUT_GATEWAY_MS
+        self._last_gateway_contact_ms = around.clock.monotonic_ms() - WITHOUT_GATEWAY_MS
+        self._last_gateway_outage_ms = self._last_gateway_contact_ms
+        """When the gateway last counted as lost."""
         self._has_pooled_instance = asyncio.Event()
-        self._keyless: set[str] = set()
+        self._locked_out_pools: set[str] = set()
         """The pools that refuse all keys, while the control plane hands out none. A fence looks like that."""
         self.isolated: frozenset[str] = frozenset()
         """The pools whose guests must be off the network."""
@@ -124,13 +126,13 @@ class PoolWatch:
 
     async def _probe_regularly(self) -> None:
         for round_number in itertools.count():
-            self._keyless &= self._running().keys()
+            self._locked_out_pools &= self._running().keys()
             await asyncio.gather(
                 *(self._probe_pool(name, guests, round_number) for name, guests in self._running().items())
             )
             self._update_isolation()
             self.has_judged.set()
-            await asyncio.sleep(_PROBE_S)
+            await asyncio.sleep(_PROBE_INTERVAL_S)
 
     async def _probe_pool(self, name: str, guests: Sequence[_Pooled], round_number: int) -> None:
         """Probe one pool with one guest's key, taking a different guest in each round."""
@@ -146,12 +148,13 @@ class PoolWatch:
         if has_answered:
             self._answered_ms[name] = now_ms
         # A pool that is silent in the first round after bcd's start counts as timed out already, like the gateway.
-        self._answered_ms.setdefault(name, now_ms if round_number else now_ms - WITHOUT_CEPH_MS)
+        is_first_round = round_number == 0
+        self._answered_ms.setdefault(name, now_ms - WITHOUT_CEPH_MS if is_first_round else now_ms)
         are_keys_available = await _refetch_keys(key_refused)
         if not are_keys_available and not has_answered:
-            self._keyless.add(name)
-        elif key_refused or has_answered:
-            self._keyless.discard(name)
+            self._locked_out_pools.add(name)
+        elif key_refused or has_answered:  # a silent pool proves nothing, so it keeps its state
+            self._locked_out_pools.discard(name)
 
     async def _stop_refused_guests(self, guests: Sequence[_Pooled]) -> tuple[bool, list[_Pooled]]:
         """After a refusal, probe with each guest's key, and stop the guests for which Ceph refuses the host again.
@@ -187,7 +190,7 @@ class PoolWatch:
     async def _update_isolation_regularly(self) -> None:
         while True:
             self._update_isolation()
-            await asyncio.sleep(_UPDATE_S)
+            await asyncio.sleep(_UPDATE_INTERVAL_S)
 
     def _update_isolation(self) -> None:
         """Report the pools that have been silent for long, and decide which pools are isolated."""
@@ -196,24 +199,27 @@ class PoolWatch:
         self._last_gateway_contact_ms = self._gateway_heard_ms() or self._last_gateway_contact_ms
         self._answered_ms = {name: at_ms for name, at_ms in self._answered_ms.items() if name in running}
         silent_ms = {name: now_ms - at_ms for name, at_ms in self._answered_ms.items()}
-        lost = ", ".join(sorted(name for name, ms in silent_ms.items() if ms >= _UNREACHABLE_MS))
-        fix = "repair the cluster or the host's link to it, or restart them elsewhere with `capacity lost`"
-        message = f"the storage pool {lost} does not answer this host, so its guests' writes wait: {fix}"
-        self._conditions.set(POOL_UNREACHABLE, holds=bool(lost), reason="pool-unreachable", message=message)
+        self._report_unreachable([name for name, ms in silent_ms.items() if ms >= _UNREACHABLE_MS])
         without_ceph = {name for name, ms in silent_ms.items() if ms >= WITHOUT_CEPH_MS}
         if now_ms - self._last_gateway_contact_ms >= WITHOUT_GATEWAY_MS:
-            self._last_without_gateway_ms = now_ms
+            self._last_gateway_outage_ms = now_ms
             cut_off = without_ceph
-        elif now_ms - self._last_without_gateway_ms < _CATCH_UP_MS:
+        elif now_ms - self._last_gateway_outage_ms < _CATCH_UP_MS:
             # The gateway has just come back: isolate no further pool, and keep those that are still silent isolated.
             cut_off = without_ceph & self.isolated
         else:
             cut_off = set()
-        isolated = frozenset(filter(self._may_fail_over, cut_off)) | self._keyless
+        isolated = frozenset(filter(self._may_fail_over, cut_off)) | self._locked_out_pools
         if isolated != self.isolated:
             _log.warning("the pools whose guests are off the network have changed", pools=sorted(isolated))
             self.isolated = isolated
             self._around.rules_soon()  # schedules an update of the network rules
+
+    def _report_unreachable(self, pool_names: Collection[str]) -> None:
+        lost = ", ".join(sorted(pool_names))
+        fix = "repair the cluster or the host's link to it, or restart them elsewhere with `capacity lost`"
+        message = f"the storage pool {lost} does not answer this host, so its guests' writes wait: {fix}"
+        self._conditions.set(POOL_UNREACHABLE, holds=bool(lost), reason="pool-unreachable", message=message)
 
     def _may_fail_over(self, name: str) -> bool:
         pool = self._around.pool_named(name)
@@ -221,7 +227,7 @@ class PoolWatch:
 
     async def _save_firmware_regularly(self) -> None:
         while True:
-            await asyncio.sleep(_PROBE_S)
+            await asyncio.sleep(_PROBE_INTERVAL_S)
             for instance in (guest for guests in self._running().values() for guest in guests):
                 try:
                     await instance.pool.save_firmware()
@@ -245,7 +251,8 @@ def _has_closed_its_disks(instance: _Pooled) -> bool:
     situation = instance.situation
     if situation.gone:  # deleted and cleaned up
         return True
-    # `looked`: the last poll of the guest is up to date. `held`: one of its disks is being copied.
-    if situation.record is None or not (situation.fenced and situation.looked and instance.idle) or situation.held:
+    is_guest_state_current = situation.looked and instance.idle
+    is_copying_a_disk = situation.held
+    if situation.record is None or not situation.fenced or not is_guest_state_current or is_copying_a_disk:
         return False
     return situation.record.phase is Phase.DOWN and situation.guest is not GuestState.RUNNING
