@@ -97,13 +97,13 @@ class JoinService:
 
         async def work(transaction: Transaction) -> bytes:
             await self._keys.refresh(transaction)
-            self._require_pinned(sealed_to)
+            self._check_join_key_not_retired(sealed_to)
             now_ms = await server_time_ms(transaction)
             trust = await required_trust(transaction)
             preferred_id = request.node_id or node_id_of_host(request.hardware.hostname)
-            generated_node_id = await self._free_node_id(transaction, preferred_id)
-            # `drawn_node_id` is an unused id, which the attestor may grant if the evidence names no node.
-            context = JoinContext(now_ms=now_ms, drawn_node_id=generated_node_id, source=source)
+            # The attestor may grant this id if the evidence names no node.
+            unused_node_id = await self._free_node_id(transaction, preferred_id)
+            context = JoinContext(now_ms=now_ms, drawn_node_id=unused_node_id, source=source)
             outcome = await evidence.redeem(transaction, context)
             if isinstance(outcome, Deferral):
                 return _deferral_body(outcome, csr, now_ms=now_ms)
@@ -141,10 +141,10 @@ class JoinService:
         bundle = await stored_trust.current(self._database)
         return None if bundle is None else (bundle.version, bundle.signed_bundle)
 
-    def _require_pinned(self, sealed_to: ec.EllipticCurvePublicKey | None) -> None:
+    def _check_join_key_not_retired(self, sealed_to: ec.EllipticCurvePublicKey | None) -> None:
         """Refuse a token that pins retired join keys: its holder could not verify our answer."""
-        pinned = [key.public_key() for key in self._keys.held().join_encryption_keys]
-        if sealed_to is not None and sealed_to not in pinned:
+        trusted_keys = [key.public_key() for key in self._keys.held().join_encryption_keys]
+        if sealed_to is not None and sealed_to not in trusted_keys:
             raise refuse(Reason.TOKEN_REVOKED, "the join keys that this token pins were retired: make another token")
 
     def _attestor(self, name: str) -> Attestor:
@@ -186,7 +186,9 @@ class JoinService:
             allowed_kinds=grant.allowed_kinds,
             attestation_key_sha256=grant.attestation_key_sha256,
         )
-        if grant.node_id == context.drawn_node_id and issued.identity_generation > 1:
+        got_unused_id = grant.node_id == context.drawn_node_id
+        has_rejoined = issued.identity_generation > 1
+        if got_unused_id and has_rejoined:
             # The id was free when it was chosen, but a concurrent join took it. Do not replace that node.
             raise Conflict(f"node id {grant.node_id} was taken just now: try again")
         if grant.labels:

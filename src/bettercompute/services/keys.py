@@ -93,6 +93,7 @@ class ServiceKeys:
 
         Raises Unavailable if another process has switched to a key that this folder lacks.
         """
+        # The folder's private keys, indexed as the database identifies them.
         node_cas = {certificates.spki_sha256(ca.certificate): ca for ca in self.node_cas}
         signing = {certificates.spki_sha256(key.public_key()): key for key in self.join_signing_keys}
         encryption = {_spki(key.public_key()): key for key in self.join_encryption_keys}
@@ -139,13 +140,15 @@ class ServiceKeys:
         A node that has been offline since before the rotation knows only that key.
         """
         for stage in (KeyStage.PREVIOUS, KeyStage.CURRENT):
-            for key in in_stage(keys, Purpose.JOIN_SIGNING, stage):
-                for private_key in self.join_signing_keys:
-                    if certificates.spki_sha256(private_key.public_key()) == key.key_sha256:
-                        return private_key
-                # The first listed key decides, so the folder must have that one.
-                raise _missing_key(Purpose.JOIN_SIGNING, key.key_sha256)
+            if staged := in_stage(keys, Purpose.JOIN_SIGNING, stage):
+                return self._signing_key_with(staged[0].key_sha256)
         return self.join_signing
+
+    def _signing_key_with(self, key_sha256: str) -> ec.EllipticCurvePrivateKey:
+        for private_key in self.join_signing_keys:
+            if certificates.spki_sha256(private_key.public_key()) == key_sha256:
+                return private_key
+        raise _missing_key(Purpose.JOIN_SIGNING, key_sha256)
 
 
 class KeySource(Protocol):
@@ -174,7 +177,8 @@ class KeyRing:
         """Refuses with INVALID_CONFIG if the folder lacks a key."""
         self._folder = folder
         self._changed_ns = self._folder_mtime_ns()
-        self._all_keys = self._keys = load_service_keys(folder)
+        self._all_keys = load_service_keys(folder)
+        self._keys = self._all_keys  # until the first `refresh` selects those in use
 
     def held(self) -> ServiceKeys:
         """Return the keys as they were in use at the last refresh."""

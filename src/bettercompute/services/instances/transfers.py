@@ -40,7 +40,7 @@ class Transferred:
 
 
 async def transfer(
-    asker: Asker,
+    caller: Asker,
     transaction: Transaction,
     instance: Instance,
     *,
@@ -53,11 +53,12 @@ async def transfer(
 
     If `owner` already has the instance, the call can still set its reference and transfer the former owner's backups.
 
-    `reference` is the id of the order in a shop (a billing system). In this module, `entry` is an instance's spec, and
-    `hold` takes a lock.
+    `reference` is the id of the order in a shop (a billing system). With `keep_keys`, the new owner also gets the SSH
+    keys, passwords, user data and labels.
     """
     entries.check_owner(owner)
-    for name in sorted({instance.entry.owner, owner}):  # two transfers in opposite directions must not deadlock
+    # Lock both customers in the order of their names, so that two transfers in opposite directions cannot deadlock.
+    for name in sorted({instance.entry.owner, owner}):
         await owners.hold(transaction, name)
     customer = await owners.admit(transaction, owner)
     await owners.check_known(transaction, owner)
@@ -65,7 +66,7 @@ async def transfer(
     locked = await rows.hold(transaction, instance)
     is_new_owner = locked.entry.owner != owner
     if not is_new_owner and reference not in ("", locked.entry.reference):
-        locked = await _set_reference(asker, transaction, locked, reference)
+        locked = await _set_reference(caller, transaction, locked, reference)
     former_owner = locked.entry.owner if is_new_owner else await transfers.former_owner(transaction, locked.instance_id)
     # `owner` has the instance already and did not get it by a transfer, so no backups remain to move.
     if former_owner is None:
@@ -91,19 +92,23 @@ async def transfer(
             spec.shop.CopyFrom(held.entry.shop)  # the shop has moved the same order to another client
         spec.owner, spec.reference, spec.transferred_at_ms = owner, reference, now_ms
         entries.check_order(spec)
-        changes.rewire(spec, held.state)  # keeps the power state
+        changes.rewire(spec, held.state)  # refuses an unusable instance, and keeps a guest off that has shut down
         # A suspension that only followed the former owner's account ends.
         changes.resume_with_owner(spec, held.state)
 
     details = {"former_owner": former_owner, "backups": len(backups_given), "keep_keys": keep_keys}
-    before = locked.entry
+    spec_before = locked.entry
     if is_new_owner:
-        locked = await editing.change(asker, transaction, locked, edit, verb="transfer", details=details)
-    elif backups_given:
-        await editing.record(asker, transaction, locked.entry, node_id=locked.node_id, verb="transfer", details=details)
+        locked = await editing.change(caller, transaction, locked, edit, verb="transfer", details=details)
+    elif backups_given:  # only backups change hands, so the spec stays and the audit log alone gets an entry
+        await editing.record(
+            caller, transaction, locked.entry, node_id=locked.node_id, verb="transfer", details=details
+        )
     if backups_given:
-        if not asker.over_quota:  # backups are in no spec, so `guards.quota` has not counted them
-            await owners.check_quota(transaction, customer, await _quota_for(transaction, locked, backups_given))
+        if not caller.over_quota:  # backups are in no spec, so `guards.quota` has not counted them
+            await owners.check_quota(
+                transaction, customer, await _extra_backup_quota(transaction, locked, backups_given)
+            )
         await transfers.transfer_backups(transaction, locked.entry, former_owner=former_owner, keep_labels=keep_keys)
     if is_new_owner or backups_given:
         payload = {
@@ -113,13 +118,17 @@ async def transfer(
             "owner": owner,
             "reference": locked.entry.reference,
             "formerOwner": former_owner,
-            "formerReference": before.reference if is_new_owner else "",
+            "formerReference": spec_before.reference if is_new_owner else "",
             "backups": len(backups_given),
-            "by": asker.name,
-            "why": asker.why,
+            "by": caller.name,
+            "why": caller.why,
         }
-        await asker.context.announce(transaction, telemetry.EVENT_INSTANCE_TRANSFERRED, payload, node_id=locked.node_id)
-    loses = await _losses(asker, transaction, before, locked.entry, backups=len(backups_left)) if is_new_owner else ()
+        await caller.context.announce(
+            transaction, telemetry.EVENT_INSTANCE_TRANSFERRED, payload, node_id=locked.node_id
+        )
+    loses: Sequence[str] = ()
+    if is_new_owner:
+        loses = await _losses(caller, transaction, spec_before, locked.entry, backups=len(backups_left))
     return Transferred(
         instance=locked,
         former_owner=former_owner,
@@ -144,16 +153,17 @@ async def _leave_account(transaction: Transaction, spec: messages.InstanceSpec) 
 
 
 async def _check_attachments(transaction: Transaction, spec: messages.InstanceSpec, *, owner: str) -> None:
+    """Refuse if the instance has something that cannot go to `owner`, such as a volume or a private ISO."""
     for kind in RECORDS:
-        if kind.transfer:
-            await kind.transfer(transaction, spec, owner)
+        if check_transfer := kind.transfer:
+            await check_transfer(transaction, spec, owner)
 
 
-async def _quota_for(transaction: Transaction, instance: Instance, transferred: Sequence[Image]) -> Holding:
+async def _extra_backup_quota(transaction: Transaction, instance: Instance, transferred: Sequence[Image]) -> Holding:
     """Return the quota that transferred backups use, beyond the backups that the order includes."""
     used = backup_rights.quota_used(await images.backups(transaction, instance.instance_id))
-    free = max(instance.entry.shop.included_backups - used, 0)
-    return Holding(backups=max(backup_rights.quota_used(transferred) - free, 0))
+    included_left = max(instance.entry.shop.included_backups - used, 0)
+    return Holding(backups=max(backup_rights.quota_used(transferred) - included_left, 0))
 
 
 async def _losses(
@@ -170,12 +180,13 @@ async def _losses(
     lost = [*losses.list_removed_items(before, after), *map(str, ptr_names)]
     if backups:
         lost.append(f"its backups ({backups}), which the former customer keeps (--with-backups transfers them)")
-    if await _has_source(caller, transaction, before) and not await _has_source(caller, transaction, after):
+    had_image = await _may_use_source_image(caller, transaction, before)
+    if had_image and not await _may_use_source_image(caller, transaction, after):
         lost.append(f"the use of {after.image.name}: a reinstall, or a recovery without a backup, needs another image")
     return [*lost, "its activity and graphs until now, which the new customer cannot read"]
 
 
-async def _has_source(caller: Asker, transaction: Transaction, spec: messages.InstanceSpec) -> bool:
+async def _may_use_source_image(caller: Asker, transaction: Transaction, spec: messages.InstanceSpec) -> bool:
     """Return whether the spec's owner may still reinstall from the image that the instance was made from."""
     try:
         await reinstalls.find_source_backup_or_template(caller.context, transaction, spec)
@@ -190,7 +201,7 @@ async def _set_reference(caller: Asker, transaction: Transaction, instance: Inst
     async def edit(_: Transaction, spec: messages.InstanceSpec, held: Instance) -> None:
         spec.reference = reference
         entries.check_order(spec)
-        changes.rewire(spec, held.state)  # keeps the power state
+        changes.rewire(spec, held.state)  # refuses an unusable instance, and keeps a guest off that has shut down
 
     details = {"reference": reference, "former_reference": instance.entry.reference}
     return await editing.change(caller, transaction, instance, edit, verb="set-reference", details=details)

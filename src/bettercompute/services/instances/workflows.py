@@ -76,8 +76,8 @@ async def begin(
         return await instance_workflows.update(
             transaction, replace(instead_of, step=step, data=data, node_ids=node_ids)
         )
-    if (other := await instance_workflows.running(transaction, instance.instance_id)) is not None:
-        raise busy(instance, other)
+    if (running := await instance_workflows.running(transaction, instance.instance_id)) is not None:
+        raise busy(instance, running)
     workflow = Workflow(
         workflow_id=context.world.ids.uuid7(),
         type=workflow_type,
@@ -88,7 +88,7 @@ async def begin(
         data=data,
     )
     stored = await instance_workflows.begin(transaction, workflow)
-    if stored is None:
+    if stored is None:  # a concurrent request has begun one
         raise busy(instance, workflow)
     await _announce(context, transaction, stored)
     return stored
@@ -96,7 +96,8 @@ async def begin(
 
 def busy(instance: Instance, workflow: Workflow, *, is_customer: bool = False) -> Refused:  # noqa: ARG001 - released
     """Return the refusal of a request that must wait for a workflow."""
-    name, wait = instance.entry.name, "wait until it has ended"
+    name = instance.entry.name
+    wait = "wait until it has ended"
     fix = f"{wait}, or run `better-compute instances {workflow.type} {name} --cancel`"
     problem = f"a {workflow_noun(workflow.type)} of instance {name} is running"
     return conflict(Code.INSTANCE_BUSY, problem, fix, customer_fix=wait)
@@ -158,9 +159,10 @@ async def cancel_if_scheduled_backup(
 
     Return any other workflow unchanged, or None after cancelling. The caller holds the host's lock.
     """
-    # `restored`: it was running in a restored database backup, and nobody has resumed it since. Only a scheduled backup
-    # has a `plan`.
-    if workflow.restored or not BackupData.of(workflow.data).plan:
+    if workflow.restored:  # it was running in a restored database backup, and nobody has resumed it since
+        return workflow
+    is_scheduled_backup = bool(BackupData.of(workflow.data).plan)
+    if not is_scheduled_backup:
         return workflow
     if (locked := await engine.lock(transaction, workflow.workflow_id)) is not None:
         message = "a volume of the instance was changed, so the plan tries again in an hour"
@@ -208,11 +210,12 @@ async def _announce(context: ServiceContext, transaction: Transaction, workflow:
 
 
 def with_entry(workflow: Workflow, *, before: messages.InstanceSpec, after: messages.InstanceSpec) -> Workflow:
-    """Record a change of the spec in a workflow.
+    """Return the workflow with a note that the instance's spec has changed from `before` to `after`.
 
-    A migration takes an unrecorded change as a sign of a database restore. If the workflow has already missed one, it
-    stays unchanged, so that the sign is kept.
+    A migration remembers the spec's `changed_at_ms`. If the spec has another, it concludes that the database was
+    restored. So a workflow that has already missed a change is returned as it is, and still detects that restore.
     """
-    if (data := MoveData.of(workflow.data)).changed_at_ms != before.changed_at_ms:
+    data = MoveData.of(workflow.data)
+    if data.changed_at_ms != before.changed_at_ms:
         return workflow
     return workflow.with_data(replace(data, changed_at_ms=after.changed_at_ms))

@@ -36,7 +36,7 @@ _POOLS: Final = "pools"
 _STEPS: Final = (INTERVALS, "bookings", "traffic", _POOLS)
 PAGE_ROWS: Final = 1_000
 # For this long after a booking's end, a node that reconnects can still report what it has delivered.
-_CORRECTED_MS: Final = 35 * DAY_MS
+_BOOKING_CORRECTION_WINDOW_MS: Final = 35 * DAY_MS
 
 
 class Place(NamedTuple):
@@ -88,7 +88,7 @@ class Reckoning:
         until_ms = min(charges.start_ms(day) + DAY_MS, self.state.now_ms)
         if place.step == INTERVALS:
             row_ids, uses, covered = await self._intervals(queries, day, until_ms, place.after)
-            same_plan = await self._same_plan(queries, uses, until_ms)
+            same_plan = await self._charges_of_same_plan(queries, uses, until_ms)
             lines, totals = charges.book(uses, self._totals, day=day, same_plan=same_plan)
             lines = coverage.split_lines_by_coverage(lines, uses, covered=covered)
         else:
@@ -119,25 +119,27 @@ class Reckoning:
         ids = [interval.resource_id for interval in found]
         doubts = await intervals.doubts(queries, set(ids))
 
-        def uses_of(held: Sequence[Interval]) -> list[Use]:
+        def uses_of(billed: Sequence[Interval]) -> list[Use]:
             return [
                 use
-                for interval in held
+                for interval in billed
                 for use in charges.of_interval(
                     interval, self.tariff, doubts[interval.resource_id], day=day, until_ms=until_ms
                 )
             ]
 
-        uses, covered = uses_of(found), uses_of(await coverage.covered_parts(queries, found))
+        uses = uses_of(found)
+        covered = uses_of(await coverage.covered_parts(queries, found))
         await self._load_totals(queries, set(ids), {charge.month for charge, _ in uses})
         return ids, uses, covered
 
     async def _bookings(self, queries: Queries, day: date, until_ms: int, after: str) -> tuple[list[str], list[Use]]:
         """Return the ids of the next GPU bookings, and their uses."""
         began_ms = self.state.began_at_ms  # when the ledger began
-        times = {"from_ms": max(until_ms - _CORRECTED_MS, began_ms), "until_ms": until_ms}
+        times = {"from_ms": max(until_ms - _BOOKING_CORRECTION_WINDOW_MS, began_ms), "until_ms": until_ms}
         ids = await ledger.bookings(queries, owner=self.owner, day=day, after=after, page_size=PAGE_ROWS, **times)
-        found, doubts = await bookings.get_many(queries, ids), await intervals.doubts(queries, ids)
+        found = await bookings.get_many(queries, ids)
+        doubts = await intervals.doubts(queries, ids)
         models = await ledger.models(
             queries, [allocation.allocation_id for booking in found for allocation in booking.allocations]
         )
@@ -194,11 +196,12 @@ class Reckoning:
                 priced_at_ms=priced_at_ms,
             ):
                 self._sent_bytes[instance_id, month] += used_bytes
-                if self.owner in (None, interval.owner):
+                # A transferred instance's traffic under another owner counts above, but is not billed to this one.
+                if self._includes_owner(interval.owner):
                     uses.append((charge, used_bytes))
-        return list(sent), uses + await self._beyond_own_months(queries, list(sent), day)
+        return list(sent), uses + await self._own_allowance_overage(queries, list(sent), day)
 
-    async def _beyond_own_months(self, queries: Queries, instance_ids: Sequence[str], day: date) -> list[Use]:
+    async def _own_allowance_overage(self, queries: Queries, instance_ids: Sequence[str], day: date) -> list[Use]:
         """Return the month's unbilled overage of the instances that have their own allowance.
 
         That includes the overage of days that a worker of release 0.5.0 has closed.
@@ -208,8 +211,11 @@ class Reckoning:
         return [
             (charge, max(sent_bytes - self._totals.get(charge.charge_id, Total()).used, 0))
             for charge, sent_bytes in owed.items()
-            if self.owner in (None, charge.owner)
+            if self._includes_owner(charge.owner)
         ]
+
+    def _includes_owner(self, owner: str) -> bool:
+        return self.owner is None or self.owner == owner
 
     async def _pools(self, queries: Queries, day: date, first: str) -> Page:
         """Return the overage of the next owners' pools. Unlike the other steps' cursors, `first` is inclusive."""
@@ -232,8 +238,13 @@ class Reckoning:
             resource_ids=(), lines=lines, totals=totals, following=Place(_POOLS, following) if following else None
         )
 
-    async def _same_plan(self, queries: Queries, uses: Sequence[Use], until_ms: int) -> dict[Charge, list[bytes]]:
-        """Return the charges that share a monthly price with others, as the versions of a plan do."""
+    async def _charges_of_same_plan(
+        self, queries: Queries, uses: Sequence[Use], until_ms: int
+    ) -> dict[Charge, list[bytes]]:
+        """Map each charge of an instance that changed plans to the ids of its month's charges for the same plan.
+
+        The versions of a plan are charged separately, but share one monthly price.
+        """
         plan_charges = {charge for charge, _ in uses if charge.kind == Kind.INSTANCE and charge.plan_version}
         for charge in plan_charges:
             self._instance_charges[charge.resource_id, charge.month].add(charge.charge_id)

@@ -30,13 +30,13 @@ __all__: list[str] = []
 _READING_AGE_MS: Final = 60_000
 
 
-async def record(transaction: Transaction, rises: Sequence[UsageIncrease], host: Host) -> None:
+async def record(transaction: Transaction, increases: Sequence[UsageIncrease], host: Host) -> None:
     """Attribute the bytes that a report adds. The caller has written the intervals that follow from that report."""
-    if not rises:
+    if not increases:
         return
     # By instance id: when the new bytes probably began to be sent, and when at the earliest.
     since_ms, earliest_ms = {}, {}
-    for increase in rises:
+    for increase in increases:
         # The last report may have repeated older counters, so its time is not enough. The increase of the guest's
         # running time shows how long ago the previous counters were read.
         ran_from_ms = max(host.now_ms - increase.running_ms, 0)
@@ -48,7 +48,7 @@ async def record(transaction: Transaction, rises: Sequence[UsageIncrease], host:
     tariff = await catalog.tariff(transaction) if have_terms_changed else Tariff([], [])
     # The bytes of each day, by interval id and owner.
     sent: defaultdict[date, Counter[tuple[int, str]]] = defaultdict(Counter)
-    for increase in rises:
+    for increase in increases:
         instance_id = increase.instance_id
         if not (terms := terms_by_instance[instance_id]):
             continue
@@ -73,22 +73,24 @@ def _intervals_since(by_id: Mapping[int, Interval], since_ms: int) -> dict[int, 
     }
 
 
-async def throttle_for(queries: Queries, entry: InstanceSpec, plan: Plan) -> int:
+async def throttle_for(queries: Queries, spec: InstanceSpec, plan: Plan) -> int:
     """Return the throttle that an instance has from the moment it gets a plan. 0: none.
 
     If the throttle waited for the controller, each new instance could send at full speed for a minute, free of charge.
     """
-    # An instance that is not created yet (`made`) and gets its own month has used none of its allowance.
-    if not plan.throttle_bits_per_second or (entry.shop.traffic_reset_day and not entry.made):
+    if not plan.throttle_bits_per_second:
+        return 0
+    is_new_with_own_month = spec.shop.traffic_reset_day and not spec.made
+    if is_new_with_own_month:  # it has used none of its allowance
         return 0
     today = charges.day_at(await controller_runs.now_ms(queries))
     tariff = await catalog.tariff(queries)
-    counter = await allowances.counter_of(queries, entry.instance_id, today, tariff)
-    if counter.service.has_own_month(entry.owner, today):
-        is_used_up = counter.allowance(entry.owner, plan).has_reached(100)
+    counter = await allowances.counter_of(queries, spec.instance_id, today, tariff)
+    if counter.service.has_own_month(spec.owner, today):
+        is_used_up = counter.allowance(spec.owner, plan).has_reached(100)
     else:
-        months = await months_of(queries, [entry.owner], today.replace(day=1), tariff)
-        pool = months[entry.owner].pool()
+        months = await months_of(queries, [spec.owner], today.replace(day=1), tariff)
+        pool = months[spec.owner].pool()
         is_used_up = pool is not None and pool.has_reached(100)
     return plan.throttle_bits_per_second if is_used_up else 0
 
@@ -112,8 +114,10 @@ async def months_of(
 
     def month_of(owner: str) -> CustomerTrafficMonth:
         shared = [interval for interval in plan_intervals[owner] if not is_outside_pool(interval)]
-        # `pooled_plan` returns the interval's plan if that plan pools its traffic, or else None.
         pooled_ids = {interval.resource_id for interval in shared if pooled_plan(tariff, interval)}
+        open_outside_pool = [
+            interval for interval in plan_intervals[owner] if interval.until_ms is None and is_outside_pool(interval)
+        ]
         return CustomerTrafficMonth(
             month=month,
             held=shared,
@@ -121,11 +125,7 @@ async def months_of(
             tariff=tariff,
             doubts=doubts,
             bought_bytes=sum(histories[key].pool_bytes(owner, month) for key in pooled_ids if key in histories),
-            apart=[
-                interval
-                for interval in plan_intervals[owner]
-                if interval.until_ms is None and is_outside_pool(interval)
-            ],
+            apart=open_outside_pool,
         )
 
     return {owner: month_of(owner) for owner in owners}

@@ -45,7 +45,8 @@ _ACTIONS: Final[Mapping[str, messages.site.PowerAction.ValueType]] = {
 _NOT_AFTER_MS: Final = 10 * MINUTE_MS
 _PASSWORD_CHARACTERS_MAX: Final = 256
 # The name of a secret tells whether a person knows the password. Approvers see it.
-_GENERATED, _CHOSEN = bmc_passwords.DERIVED, "bmc-chosen."
+_GENERATED_PREFIX: Final = bmc_passwords.DERIVED
+_CHOSEN_PREFIX: Final = "bmc-chosen."
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,7 +77,7 @@ async def power(
     """Read or switch a machine's power. `action` is `status`, `on`, `off`, `soft-off` or `cycle`."""
     machine = await _prepare_bmc_login(context, transaction, name, secrets)
     affected = {}
-    if action not in {"status", "on"}:
+    if action not in {"status", "on"}:  # the other actions cut the power
         affected = await occupancy.of_machines(transaction, [machine])
         await _check_may_go_down(transaction, machine, affected[machine.name], interrupt=interrupt)
     if action in {"on", "cycle"}:
@@ -140,17 +141,17 @@ async def rotate(
     if not machine.bmc_password_ref.startswith(STORED_SCHEME):
         raise refuse(Reason.CONFLICT, f"the BMC password of {name} is in Vault, which is only read: change it there")
     await lookup.check_idle(transaction, [name])  # the commands of a workflow may be signed already
-    unnoted = await _unnoted_commands(transaction, [name])
-    _refuse_rotating([(name, command) for _, command in unnoted if command.kind == BMC_ROTATE_KIND])
-    # `bmc_next_password_ref` is set while a rotation is unfinished.
-    if password and machine.bmc_next_password_ref:
+    watched = await _watched_commands(transaction, [name])
+    _refuse_rotating([(name, command) for _, command in watched if command.kind == BMC_ROTATE_KIND])
+    has_unfinished_rotation = bool(machine.bmc_next_password_ref)
+    if password and has_unfinished_rotation:
         problem = "its BMC may have the password of a rotation that was cut short"
         refuse_each("rotation-open", {name: problem}, cure="first finish it with `better-compute machines rotate NAME`")
     await bmc_passwords.check_found(transaction, machine)  # after a database restore, the password may be unknown
     reference = machine.bmc_next_password_ref or await machine_secrets.put(
         transaction,
         secrets,
-        name=(_CHOSEN if password else _GENERATED) + context.world.ids.uuid7(),
+        name=(_CHOSEN_PREFIX if password else _GENERATED_PREFIX) + context.world.ids.uuid7(),
         value=password.encode() if password else await bmc_passwords.derive_next(transaction, secrets, name=name),
     )
     await stored_bmcs.set_passwords(
@@ -165,7 +166,7 @@ async def rotate(
 
 def check_passwords_known(found: Sequence[MachineSummary], *, cure: str) -> None:
     """Refuse to delete a password that a rotation has generated, because there is no other copy of it."""
-    generated = machine_secrets.reference(_GENERATED)
+    generated = machine_secrets.reference(_GENERATED_PREFIX)
     problems = {
         machine.name: "nobody knows the rotated password of its BMC, and the only copy would be deleted"
         for machine in found
@@ -188,7 +189,7 @@ async def note_ended(transaction: Transaction, names: Sequence[str]) -> None:
 
 async def withdraw(context: ServiceContext, transaction: Transaction, names: Sequence[str], *, asked_by: str) -> None:
     """Cancel the commands for machines whose BMC is changed or removed. Refuses while a password is being set."""
-    waiting = await _unnoted_commands(transaction, names)
+    waiting = await _watched_commands(transaction, names)
     _refuse_rotating(
         [
             (name, command)
@@ -223,7 +224,7 @@ async def _commands(queries: Queries, watched: Sequence[stored_bmcs.Watched]) ->
     return {command.command_id: command for command in found}
 
 
-async def _unnoted_commands(queries: Queries, names: Sequence[str]) -> list[tuple[str, Command]]:
+async def _watched_commands(queries: Queries, names: Sequence[str]) -> list[tuple[str, Command]]:
     """Return the commands whose results are not noted, each with its machine's name."""
     watched = await stored_bmcs.watched(queries, names=names)
     found = await _commands(queries, watched)
@@ -254,6 +255,7 @@ def _target(machine: Machine) -> messages.site.BmcTarget:
 
 
 async def _check_may_go_down(queries: Queries, machine: Machine, found: Occupancy, *, interrupt: bool) -> None:
+    """Refuse to switch off a machine that is in a workflow or, without `interrupt`, one that is in use."""
     name = machine.name
     if await stored_bmcs.is_in_workflow(queries, name=name):
         await lookup.check_idle(queries, [name])

@@ -46,11 +46,11 @@ DERIVED: Final = "bmc-rotated."
 
 # What the password rules of BMCs ask for: each kind of character, a letter first, and no character twice in a row.
 # A change of this rule changes the derived passwords, so a search would miss an earlier release's passwords.
-_PASSWORD: Final = re.compile(rb"(?=.*[a-z])(?=.*[A-Z])(?=.*[0-9])(?=.*[_-])(?!.*(.)\1)[A-Za-z].*")
+_VALID_PASSWORD: Final = re.compile(rb"(?=.*[a-z])(?=.*[A-Z])(?=.*[0-9])(?=.*[_-])(?!.*(.)\1)[A-Za-z].*")
 # An iDRAC blocks at the third wrong login, and forgets earlier wrong logins after this time.
 _PAUSE_MS: Final = 10 * MINUTE_MS
 _REASON: Final = "password-sought"
-_ASK_STATUS: Final = "first run `better-compute machines power NAME status` until it succeeds"
+_RUN_STATUS_FIX: Final = "first run `better-compute machines power NAME status` until it succeeds"
 
 
 class _Derivation(NamedTuple):
@@ -103,13 +103,13 @@ async def check_pause(queries: Queries, machine: MachineSummary) -> None:
 async def check_not_refused(queries: Queries, machines: Sequence[MachineSummary]) -> None:
     """Refuse a workflow that would only repeat a wrong login."""
     names = [name for name, search in (await sought(queries, machines)).items() if search.refused_ago_ms is not None]
-    refuse_each(_REASON, dict.fromkeys(names, "its BMC has refused a login since a restore"), cure=_ASK_STATUS)
+    refuse_each(_REASON, dict.fromkeys(names, "its BMC has refused a login since a restore"), cure=_RUN_STATUS_FIX)
 
 
 async def check_found(queries: Queries, machine: MachineSummary) -> None:
     """Refuse a rotation until the current password is known, because `bmc.rotate` cannot try a candidate."""
     problem = "its BMC may have got another password after the backup that was restored"
-    refuse_each(_REASON, dict.fromkeys(await sought(queries, [machine]), problem), cure=_ASK_STATUS)
+    refuse_each(_REASON, dict.fromkeys(await sought(queries, [machine]), problem), cure=_RUN_STATUS_FIX)
 
 
 async def offer_candidates(
@@ -120,25 +120,29 @@ async def offer_candidates(
     if secrets is None or not searches:
         return
     keys = _keys(secrets)
-    candidates, values = [], {}
+    candidates = []
+    new_secrets = {}
     for machine in (summary for summary in machines if summary.name in searches):
         choice = _next_choice(machine, searches[machine.name], keys)
-        if isinstance(choice, str):
+        if isinstance(choice, str):  # the reference of a password that is stored already
             candidates.append(Candidate(machine=machine.name, reference=choice))
             continue
         number, key, is_short = choice
-        secret = DERIVED + context.world.ids.uuid7()
-        values[secret] = _derive(key, machine.name, number, is_short=is_short)
-        candidates.append(Candidate(machine=machine.name, reference=machine_secrets.reference(secret), number=number))
-    await machine_secrets.put_many(transaction, secrets, values)
+        secret_name = DERIVED + context.world.ids.uuid7()
+        new_secrets[secret_name] = _derive(key, machine.name, number, is_short=is_short)
+        reference = machine_secrets.reference(secret_name)
+        candidates.append(Candidate(machine=machine.name, reference=reference, number=number))
+    await machine_secrets.put_many(transaction, secrets, new_secrets)
     await bmc_passwords.set_candidates(transaction, candidates)
 
 
 async def note_login(transaction: Transaction, machine: MachineSummary, *, tried: Collection[str], worked: str) -> None:
     """Record a login attempt. `worked` is the `tried` reference that logged in, or empty if all were refused."""
-    name, candidate = machine.name, machine.bmc_candidate_ref
+    name = machine.name
+    candidate = machine.bmc_candidate_ref
     search = (await bmc_passwords.searches(transaction, names=[name])).get(name)
     alternative = candidate or machine.bmc_next_password_ref
+    # Ignore the result of a command that was sent with earlier passwords, and a result that contradicts its command.
     tried_current_passwords = set(tried) == {machine.bmc_password_ref, alternative}
     names_untried_password = bool(worked) and worked not in tried
     if search is None or not tried_current_passwords or names_untried_password:
@@ -154,7 +158,7 @@ async def note_login(transaction: Transaction, machine: MachineSummary, *, tried
     elif candidate not in kept_refs:
         await machine_secrets.delete_referenced(transaction, [candidate])
     # `refusals` selects the next candidate, so it rises only if an alternative to the stored password was tried.
-    refusals = 0 if worked else search.refusals + bool(alternative)
+    refusals = 0 if worked else search.refusals + (1 if alternative else 0)
     await bmc_passwords.note_login(
         transaction, machine=name, found=bool(worked), refusals=refusals, kept_refs=sorted(kept_refs)
     )
@@ -204,4 +208,4 @@ def _derive(key: SealingKey, name: str, number: int, *, is_short: bool) -> bytes
     purpose, length = ("bmc-short-password", SHORT_PASSWORD_CHARACTERS) if is_short else ("bmc-password", 16)
     digests = (key.derive(f"{purpose} {name} {number} {attempt}") for attempt in itertools.count())
     passwords = (base64.urlsafe_b64encode(digest)[:length] for digest in digests)
-    return next(password for password in passwords if _PASSWORD.fullmatch(password))
+    return next(password for password in passwords if _VALID_PASSWORD.fullmatch(password))

@@ -43,15 +43,14 @@ def target_of(machine: Machine) -> messages.site.BmcTarget | None:
     if address is None or not machine.bmc_user or not machine.bmc_password_ref:
         return None
     hardware = machine.hardware or messages.NodeInventory()
-    mac_addresses = {_own_address(port) for port in hardware.network.interfaces if port.pci_address}
+    mac_addresses = {_unique_mac_address(port) for port in hardware.network.interfaces if port.pci_address}
     serial = hardware.system.serial or machine.serial
-    # The agent tries `next_password_ref` first.
-    first, second = _login_order(machine)
+    try_first, try_second = _login_order(machine)
     return messages.site.BmcTarget(
         url=address.url,
         user=machine.bmc_user,
-        password_ref=second,
-        next_password_ref=first,
+        password_ref=try_second,
+        next_password_ref=try_first,  # the agent begins with this field
         certificate_sha256=machine.bmc_certificate_sha256,
         other_serials=sorted({machine.serial, hardware.system.board_serial} - {serial, ""}),
         guid=machine.bmc_guid,
@@ -76,7 +75,7 @@ def _login_order(machine: Machine) -> tuple[str, str]:
     return new, stored  # `new` is empty unless a rotation is unfinished
 
 
-def _own_address(port: messages.NetworkInterface) -> str:
+def _unique_mac_address(port: messages.NetworkInterface) -> str:
     """Return a port's MAC address, or "" if it may not be unique, as on the USB link to a BMC."""
     address = port.permanent_mac_address or port.mac_address
     # These second hex digits mark a locally administered unicast address. cdc_* and rndis* are USB network drivers.
@@ -113,7 +112,7 @@ async def note(transaction: Transaction, name: str, command: Command, *, accepts
         await bmcs.set_power(
             transaction, name=name, bmc=machine.bmc, power=contact.power, command_id=command.command_id
         )
-    if _was_powered_on(command):
+    if _was_on_before(command):  # somebody has switched it on, so its system may have written to the erased disks
         await forget_erasures(transaction, machine)
     await _note_login(transaction, machine, command, contact.password_reference)
 
@@ -124,7 +123,7 @@ async def forget_erasures(transaction: Transaction, machine: Machine) -> None:
         await machines.set_erased(transaction, name=machine.name, disks=())
 
 
-def _was_powered_on(command: Command) -> bool:
+def _was_on_before(command: Command) -> bool:
     """Return whether a power command found the machine switched on. An unreadable result counts as on."""
     if command.kind != BMC_POWER_KIND:
         return False
@@ -155,7 +154,8 @@ async def _note_login(transaction: Transaction, machine: Machine, command: Comma
     """
     old, new = machine.bmc_password_ref, machine.bmc_next_password_ref
     tried = {command.payload["bmc"].get(field, "") for field in ("password_ref", "next_password_ref")}
-    if command.kind != BMC_ROTATE_KIND and (worked or command.reason == "bmc-auth"):
+    has_login_result = bool(worked) or command.reason == "bmc-auth"  # "bmc-auth": the BMC refused every password
+    if command.kind != BMC_ROTATE_KIND and has_login_result:
         await bmc_passwords.note_login(transaction, machine, tried=tried, worked=worked)
     is_about_open_rotation = bool(new) and tried == {old, new}
     if not is_about_open_rotation or worked not in tried:
@@ -166,5 +166,5 @@ async def _note_login(transaction: Transaction, machine: Machine, command: Comma
         await bmc_passwords.end_search(transaction, machine)
     elif worked == old and command.reason == "bmc-password-too-long" and await is_result_signed(transaction, command):
         await bmc_passwords.abort_rotation_if_too_long(transaction, machine)
-    else:
+    else:  # keep both passwords, and let `_login_order` begin with the one that worked
         await bmcs.set_next_refused(transaction, name=machine.name, reference=new, refused=worked == old)

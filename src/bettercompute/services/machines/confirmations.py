@@ -101,6 +101,11 @@ def _is_reassigned(machine: MachineSummary, *, tenant: str, own: bool) -> bool:
     return bool(tenant) and machine.tenant != tenant
 
 
+def _may_replace_tenant(machine: MachineSummary, *, new_tenant: str) -> bool:
+    """Only another tenant can replace a stored one without a wipe, and only while the machine is unconfirmed."""
+    return bool(new_tenant) and machine.unconfirmed
+
+
 async def _check_reassigned(queries: Queries, reassigned: Sequence[MachineSummary], *, tenant: str) -> None:
     """Check the machines that have gone to another party than the stored one."""
     refuse_each(
@@ -108,8 +113,7 @@ async def _check_reassigned(queries: Queries, reassigned: Sequence[MachineSummar
         {
             machine.name: f"its disks may hold data of {machine.tenant}, and only a wipe ends that"
             for machine in reassigned
-            # A stored tenant can be replaced only by another tenant, and only while unconfirmed.
-            if machine.tenant and not (tenant and machine.unconfirmed)
+            if machine.tenant and not _may_replace_tenant(machine, new_tenant=tenant)
         },
         cure="leave it as it is listed, and wipe it only when nobody uses it; to correct a wrong confirmation, see "
         'docs/reference/after-a-restore.md, "Machines"',
@@ -117,7 +121,7 @@ async def _check_reassigned(queries: Queries, reassigned: Sequence[MachineSummar
     names = [machine.name for machine in reassigned]
     # Open work was planned, and perhaps signed, for the former party.
     await lookup.check_idle(queries, names)
-    if tenant:
+    if tenant:  # a machine from which one of the provider's own nodes is connected cannot be a customer's
         machine_by_node = {
             occupant.node_id: occupant.name
             for occupant in await machines.occupants(queries, names=names)

@@ -4,7 +4,7 @@ All that can be known in advance is refused here, for all machines, before the f
 
 Machines are chosen by `request.names`, or by a selector if that is None. A machine that is in use, or *unconfirmed*
 since a database restore, is refused if it was named, and skipped if it was selected. `request.interrupt` includes
-machines that are in use. To *hold* an image keeps it from being removed until the transaction ends.
+machines that are in use.
 A *site agent* is the daemon that boots machines over the network, and a *tenant* is a customer who rents a machine.
 """
 
@@ -64,15 +64,15 @@ async def plan(context: ServiceContext, transaction: Transaction, request: Machi
             "true` in [pki] of the configuration of every api and worker process, and restart them",
         )
     await owners.admit(transaction, request.tenant)
-    found = await _choose(transaction, request)
+    found = await _choose_machines(transaction, request)
     confirmed = [machine for machine in found if not machine.unconfirmed]
     are_named = request.names is not None
     if are_named or not confirmed:  # a selector only skips unconfirmed machines, unless that leaves none
         tenants.check_confirmed(machine.name for machine in found if machine.unconfirmed)
-    await _hold_ramdisk(transaction)
+    await _lock_ramdisk_image(transaction)
     # `like` names the machine that a check compares with. Refuse now if it is unknown or not inspected.
     await checking.read_reference_parts(transaction, request.like)
-    image = await _hold_image(transaction, request) if request.action is Action.DEPLOY else None
+    image = await _lock_deployable_image(transaction, request) if request.action is Action.DEPLOY else None
     occupancies = await occupancy.of_machines(transaction, found)
     in_use_reasons = {name: usage.describe() for name, usage in occupancies.items() if usage.is_in_use}
     skipped = {} if request.interrupt else in_use_reasons
@@ -85,8 +85,8 @@ async def plan(context: ServiceContext, transaction: Transaction, request: Machi
         await _refuse_in_use(transaction, request.action, skipped)
     await _check_machines(transaction, request.action, machines, occupancies)
     await bmc_passwords.check_not_refused(transaction, machines)
-    agent_ids = await _agents(transaction, machines, occupancies)
-    disks = {} if request.action in _READ_ONLY_ACTIONS else _disks(request, machines)
+    agent_ids = await _require_agents(transaction, machines, occupancies)
+    disks = {} if request.action in _READ_ONLY_ACTIONS else _choose_disks(request, machines)
     _check_erasable(request.wipe_level, disks)
     if image is not None:
         _check_fit(image, disks)
@@ -147,8 +147,9 @@ def _skipped_as_unconfirmed(machines: Sequence[Machine], occupancies: Mapping[st
 
 
 def _check_options(request: MachineRequest) -> None:
-    deploy, writing = {Action.DEPLOY}, {Action.DEPLOY, Action.WIPE}
-    for option, given, actions in (
+    deploy = {Action.DEPLOY}
+    writing = {Action.DEPLOY, Action.WIPE}
+    for option, given, allowed_actions in (
         ("an image", request.image or request.image_sha256, deploy),
         ("SSH keys", request.ssh_keys, deploy),
         ("user data", request.user_data, deploy),
@@ -164,7 +165,7 @@ def _check_options(request: MachineRequest) -> None:
         ("a machine to compare with", request.like, {Action.CHECK}),
         ("`record`", request.record, {Action.CHECK}),
     ):
-        if given and request.action not in actions:
+        if given and request.action not in allowed_actions:
             raise refuse(Reason.BAD_REQUEST, f"`{request.action}` does not take {option}: leave that out")
     if request.action is Action.DEPLOY and not request.image:
         raise refuse(Reason.BAD_REQUEST, "a deployment needs an image: `better-compute images list` shows them")
@@ -175,7 +176,7 @@ def _check_options(request: MachineRequest) -> None:
     network_config.check_cloud_config(request.user_data)
 
 
-async def _choose(transaction: Transaction, request: MachineRequest) -> list[Machine]:
+async def _choose_machines(transaction: Transaction, request: MachineRequest) -> list[Machine]:
     await stored_machines.lock(transaction)
     if request.names is None:
         names = await lookup.choose(transaction, request.requirements, limit=MACHINES_MAX + 1)
@@ -206,22 +207,26 @@ def _check_no_excluded_tenant(request: MachineRequest, found: Sequence[Machine])
     If any machine has a label `tenant`, the selector `tenant!=acme` tests that label instead of the rental. It would
     then select and erase the machines that acme rents.
     """
-    excluded_tenants = [item.values for item in request.requirements if item.key == "tenant" and item.negated]
+    exclusions = [item for item in request.requirements if item.key == "tenant" and item.negated]
+
+    def is_excluded(tenant: str) -> bool:
+        # A requirement without values excludes every tenant.
+        return any(item.values is None or tenant in item.values for item in exclusions)
+
     refuse_each(
         IN_USE,
         {
             machine.name: f"it is rented to {machine.tenant}, but `tenant` in the selector is a label that other "
             "machines have"
             for machine in found
-            if request.interrupt and machine.tenant and "tenant" not in machine.labels
-            if any(values is None or machine.tenant in values for values in excluded_tenants)
+            if request.interrupt and machine.tenant and "tenant" not in machine.labels and is_excluded(machine.tenant)
         },
         cure="give it that label too, or name the machines",
     )
 
 
-async def _hold_ramdisk(transaction: Transaction) -> None:
-    image = await _hold(transaction, RAMDISK_IMAGE)
+async def _lock_ramdisk_image(transaction: Transaction) -> None:
+    image = await _get_locked_image(transaction, RAMDISK_IMAGE)
     if image is None or image.format != RAMDISK_IMAGE:
         raise _conflict(
             "no-ramdisk",
@@ -230,8 +235,8 @@ async def _hold_ramdisk(transaction: Transaction) -> None:
         )
 
 
-async def _hold_image(transaction: Transaction, request: MachineRequest) -> Image:
-    image = await _hold(transaction, request.image)
+async def _lock_deployable_image(transaction: Transaction, request: MachineRequest) -> Image:
+    image = await _get_locked_image(transaction, request.image)
     if image is None:
         raise refuse(
             Reason.NOT_FOUND, f"there is no image {shown(request.image)}: `better-compute images list` shows them"
@@ -247,7 +252,7 @@ async def _hold_image(transaction: Transaction, request: MachineRequest) -> Imag
     if image_copies.hash_from_url(image.url):
         problem = f"image {image.name} is a copy in backup storage, which site agents cannot download"
         raise refuse(Reason.BAD_REQUEST, f"{problem}: add it under another name with --no-copy, and deploy that")
-    if request.image_sha256 not in {b"", image.sha256}:
+    if request.image_sha256 and request.image_sha256 != image.sha256:
         raise _conflict(
             "image-replaced",
             f"{image.created_by} has replaced the image {image.name} meanwhile: check it with `better-compute images "
@@ -256,7 +261,8 @@ async def _hold_image(transaction: Transaction, request: MachineRequest) -> Imag
     return image
 
 
-async def _hold(transaction: Transaction, name: str) -> Image | None:
+async def _get_locked_image(transaction: Transaction, name: str) -> Image | None:
+    """Return an image, and keep it from being removed until the transaction ends."""
     return await images.get(transaction, name) if await images.hold(transaction, name) else None
 
 
@@ -281,7 +287,7 @@ async def _check_machines(
     )
 
 
-async def _agents(
+async def _require_agents(
     queries: Queries, machines: Sequence[Machine], occupancies: Mapping[str, Occupancy]
 ) -> dict[str, str]:
     """Return the id of each machine's site agent, by name. Refuses a machine that has none, or hosts its own."""
@@ -302,7 +308,7 @@ async def _agents(
     return found
 
 
-def _disks(request: MachineRequest, machines: Sequence[Machine]) -> dict[str, Sequence[messages.Disk]]:
+def _choose_disks(request: MachineRequest, machines: Sequence[Machine]) -> dict[str, Sequence[messages.Disk]]:
     choose = disk_choice.for_image if request.action is Action.DEPLOY else disk_choice.for_wipe
     chosen: dict[str, Sequence[messages.Disk]] = {}
     # The messages by reason, and then by machine name.
@@ -335,8 +341,8 @@ def _check_erasable(level: WipeLevel | None, disks: Mapping[str, Sequence[messag
 
 def _wipe_warning(request: MachineRequest, machine: Machine, disks: Sequence[messages.Disk]) -> str:
     """Return a warning if a wipe of only some disks takes one that the deployed system is on."""
-    names_disks = request.disks or request.disks_by_machine.get(machine.name)
-    if request.action is not Action.WIPE or not names_disks:
+    requested_disks = request.disks or request.disks_by_machine.get(machine.name)
+    if request.action is not Action.WIPE or not requested_disks:
         return ""
     system_disks = {(disk["serial"], disk["wwn"]) for disk in machine.image_disks}
     names = ", ".join(disk.serial or disk.wwn for disk in disks if (disk.serial, disk.wwn) in system_disks)

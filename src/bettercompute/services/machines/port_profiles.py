@@ -32,7 +32,7 @@ from bettercompute.text.redaction import redacted
 
 __all__ = ["add", "amend", "check_known", "find", "remove"]
 
-_NAMED_MAX: Final = 3
+_NAMES_SHOWN_MAX: Final = 3
 _MISSING_VARIABLE_FIX: Final = (
     "give it with `better-compute machines add NAME --var KEY=VALUE`, or in a column var.KEY of the list"
 )
@@ -68,8 +68,8 @@ async def remove(context: ServiceContext, name: str, *, removed_by: str) -> None
     """Remove a profile that no machine names."""
     async with context.database.transaction() as transaction:
         await machines.lock(transaction)
-        await find(transaction, name)
-        if users := await port_profiles.users(transaction, name=name, limit=_NAMED_MAX):
+        await find(transaction, name)  # refuses an unknown name
+        if users := await port_profiles.users(transaction, name=name, limit=_NAMES_SHOWN_MAX):
             fix = "first run `better-compute machines add NAME --port-profile ''` for each, or name another"
             raise refuse(Reason.CONFLICT, f"machines such as {', '.join(users)} have the port profile {name}: {fix}")
         await port_profiles.delete(transaction, name=name)
@@ -123,12 +123,12 @@ async def amend(
         "missing-variable", {name: problem for name, problem in problems.items() if problem}, cure=_MISSING_VARIABLE_FIX
     )
     notes = await _network_notes(queries, profiles, moved, tenant=request.tenant)
-    return [
-        _with_requests(request, plan, profiles[plan.machine.port_profile], values[name], note=notes.get(name, ""))
-        if (name := plan.machine.name) in values
-        else plan
-        for plan in planned
-    ]
+    amended = {}
+    for plan in moved:
+        name = plan.machine.name
+        profile = profiles[plan.machine.port_profile]
+        amended[name] = _with_requests(request, plan, profile, values[name], note=notes.get(name, ""))
+    return [amended.get(plan.machine.name, plan) for plan in planned]
 
 
 async def _check_secret_access(
@@ -163,6 +163,7 @@ def _network_note(
     `rented` has the tenant, the site and the variables of each rented machine with this profile.
     """
     machine = planned.machine
+    # A variable that only the requests to the tenant's network use, such as a VLAN id, chooses that network.
     only_to_tenant = variables_of(profile.to_tenant) - variables_of(profile.to_boot)
     network_values = {key: machine.variables[key] for key in sorted(only_to_tenant & machine.variables.keys())}
     if not network_values:
@@ -170,15 +171,16 @@ def _network_note(
     tenants_with_same_values = {
         renter for renter, site, values in rented if site == machine.site and network_values.items() <= values.items()
     }
-    other_tenants = ", ".join(sorted(tenants_with_same_values - {tenant})[:_NAMED_MAX])
-    note = f"its port gets {', '.join(map('='.join, network_values.items()))}"
+    other_tenants = ", ".join(sorted(tenants_with_same_values - {tenant})[:_NAMES_SHOWN_MAX])
+    assignments = ", ".join(f"{key}={value}" for key, value in network_values.items())
+    note = f"its port gets {assignments}"
     return f"{note}, and so may share a network with {other_tenants}" if other_tenants else note
 
 
 def _variable_values(request: MachineRequest, planned: PlannedMachine) -> dict[str, str]:
     machine = planned.machine
-    own = {"name": machine.name, "mac": machine.mac_address, "tenant": request.tenant or machine.tenant}
-    return {**machine.variables, **own}
+    built_in = {"name": machine.name, "mac": machine.mac_address, "tenant": request.tenant or machine.tenant}
+    return {**machine.variables, **built_in}
 
 
 def _why_unfillable(profile: PortProfile, values: Mapping[str, str]) -> str:

@@ -1,6 +1,6 @@
 """Add, change and remove machines. Nothing here touches a machine or its node.
 
-An *entry* is one machine in a request. A machine's *identity* is the fields in `_IDENTITY`. Its hardware is *exchanged*
+An *entry* is one machine in a request. A machine's *identity* is its `_IDENTITY_FIELDS`. Its hardware is *exchanged*
 if the new identity no longer matches its last inspection. `cure` is the fix that a refusal suggests.
 A password *search* looks for a BMC password whose rotation a database restore has lost.
 """
@@ -53,8 +53,8 @@ _TEXT_CHARACTERS_MAX: Final = 256
 _RAMDISK_ID: Final = re.compile("m-[a-z2-7]{16}")
 _VARIABLE: Final = re.compile("[a-z_][a-z0-9_]{0,62}")
 # The fields that workflows are planned with. They cannot change while a workflow is open.
-_IDENTITY: Final = ("mac_address", "site", "agent_id", "serial")
-_BMC: Final = ("bmc", "bmc_user", "bmc_password_ref")
+_IDENTITY_FIELDS: Final = ("mac_address", "site", "agent_id", "serial")
+_BMC_FIELDS: Final = ("bmc", "bmc_user", "bmc_password_ref")
 _VAULT_SCHEME: Final = "vault://"
 _FIELDS: Final = tuple(NewMachine.__dataclass_fields__)
 _WIPE_OR_WRITE_OFF: Final = (
@@ -144,7 +144,7 @@ async def add(
         )
         for entry in entries
     ]
-    changes = {machine.name: _changes(stored.get(machine.name), machine) for machine in wanted}
+    changes = {machine.name: _changed_fields(stored.get(machine.name), machine) for machine in wanted}
     changed = [machine for machine in wanted if changes[machine.name] or passwords.get(machine.name)]
     await _check_mac_addresses(transaction, wanted)
     await port_profiles.check_known(transaction, changed)
@@ -263,7 +263,7 @@ def _with_outdated_commands(
     return [
         machine.name
         for machine in changed
-        if machine.name in stored and changes[machine.name].keys() & {*_BMC, *_IDENTITY}
+        if machine.name in stored and changes[machine.name].keys() & {*_BMC_FIELDS, *_IDENTITY_FIELDS}
     ]
 
 
@@ -311,9 +311,15 @@ def _merged(entry: Entry, stored: NewMachine | None, *, agents: Sequence[Agent],
         raise refuse(Reason.BAD_REQUEST, "it is new, so it needs its MAC address: give --mac, or correct the name")
     before = stored or NewMachine(name=entry.name, site="", mac_address="", ramdisk_id="")
     mac_address = parse_mac(before.mac_address if entry.mac is None else entry.mac)
-    site = check_site(entry.site or before.site or _site_of(entry, agents) or default_site)
-    given = {name: getattr(entry, name) for name in ("serial", "bmc", "bmc_user", "secure_boot", "port_profile")} | {
+    site = check_site(entry.site or before.site or _infer_site(entry, agents) or default_site)
+    given = {
+        "serial": entry.serial,
+        "bmc": entry.bmc,
+        "bmc_user": entry.bmc_user,
+        "secure_boot": entry.secure_boot,
+        "port_profile": entry.port_profile,
         "agent_id": entry.agent,
+        # None keeps these two, and "" or 0 clears them, so only other values are checked.
         "kernel_args": entry.kernel_args and check_kernel_args(entry.kernel_args),
         "tagged_vlan": entry.tagged_vlan and check_vlan(entry.tagged_vlan),
     }
@@ -333,7 +339,7 @@ def _merged(entry: Entry, stored: NewMachine | None, *, agents: Sequence[Agent],
     machine = NewMachine(**values)
     _check_values(machine, password=entry.bmc_password or "")
     if entry.bmc:
-        machine = replace(machine, bmc=_canonical(entry.bmc))
+        machine = replace(machine, bmc=_canonical_bmc_url(entry.bmc))
     has_new_agent = machine.agent_id and (machine.agent_id, site) != (before.agent_id, before.site)
     if has_new_agent and not agent_of(machine, agents):
         raise refuse(Reason.BAD_REQUEST, why_none(machine, agents))
@@ -351,7 +357,7 @@ def _only_agent_of(site: str, agents: Sequence[Agent]) -> str:
     return node_ids[0] if len(node_ids) == 1 else ""
 
 
-def _site_of(entry: Entry, agents: Sequence[Agent]) -> str:
+def _infer_site(entry: Entry, agents: Sequence[Agent]) -> str:
     """Infer the site of a machine that names none from the site agents. "" if there is no agent yet."""
     sites = sorted({agent.site for agent in agents if not entry.agent or entry.agent == agent.node_id})
     if len(sites) > 1:
@@ -391,7 +397,7 @@ def _check_values(machine: NewMachine, *, password: str) -> None:
         raise refuse(Reason.BAD_REQUEST, "bmc has a login in it, which all could read: use bmc_user and bmc_password")
 
 
-def _canonical(text: str) -> str:
+def _canonical_bmc_url(text: str) -> str:
     address = bmcs.address_of(text)
     if address is None:
         raise refuse(Reason.BAD_REQUEST, "bmc must be HOST, redfish+https://HOST[:PORT] or ipmi://HOST[:PORT]")
@@ -447,7 +453,7 @@ def _check_not_rented(found: Sequence[MachineSummary]) -> None:
     )
 
 
-def _changes(before: NewMachine | None, after: NewMachine) -> dict[str, Any]:
+def _changed_fields(before: NewMachine | None, after: NewMachine) -> dict[str, Any]:
     if before is None:
         return {name: value for name in _FIELDS if (value := getattr(after, name))}
     return {name: value for name in _FIELDS if (value := getattr(after, name)) != getattr(before, name)}
@@ -457,12 +463,13 @@ async def _check_mac_addresses(queries: Queries, wanted: Sequence[NewMachine]) -
     """Refuse two names for one machine: a wipe under one name would miss a deployment under the other."""
     names = {machine.name for machine in wanted}
     stored = await machines.with_addresses(queries, mac_addresses=[machine.mac_address for machine in wanted])
+    # The machines of this request may swap addresses, so their stored ones do not count.
     holders = {address: name for address, name in stored.items() if name not in names}
-    problems = {
-        machine.name: f"{machine.mac_address} is the MAC address of {holder}"
-        for machine in wanted
-        if (holder := holders.setdefault(machine.mac_address, machine.name)) != machine.name
-    }
+    problems = {}
+    for machine in wanted:
+        holder = holders.setdefault(machine.mac_address, machine.name)
+        if holder != machine.name:
+            problems[machine.name] = f"{machine.mac_address} is the MAC address of {holder}"
     refuse_each("mac-taken", problems, cure="correct it, or first run `better-compute machines remove` on the other")
 
 
@@ -473,7 +480,7 @@ async def _check_new_identities(
     stored: Mapping[str, MachineSummary],
 ) -> list[str]:
     """Check the machines that are new or change their identity. Return the names that now mean other hardware."""
-    with_new_identity = [machine for machine in changed if changes[machine.name].keys() & _IDENTITY]
+    with_new_identity = [machine for machine in changed if changes[machine.name].keys() & _IDENTITY_FIELDS]
     names = [machine.name for machine in with_new_identity]
     await lookup.check_idle(queries, names)
     found = await machines.named(queries, names=names)
@@ -481,7 +488,8 @@ async def _check_new_identities(
     exchanged = [
         machine.name
         for machine in with_new_identity
-        if machine.name in inspections and not _still_fits(inspections[machine.name], stored[machine.name], machine)
+        if machine.name in inspections
+        and not _matches_inspection(inspections[machine.name], stored[machine.name], machine)
     ]
     _check_not_rented([stored[name] for name in exchanged])
     for name in exchanged:
@@ -490,7 +498,7 @@ async def _check_new_identities(
     return exchanged
 
 
-def _still_fits(inspection: messages.NodeInventory, before: NewMachine, after: NewMachine) -> bool:
+def _matches_inspection(inspection: messages.NodeInventory, before: NewMachine, after: NewMachine) -> bool:
     """Return whether an inspection is still about this machine, which may boot from another of its ports."""
     ports = inspection.network.interfaces
     addresses = {before.mac_address, *(port.permanent_mac_address or port.mac_address for port in ports)}

@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from bettercompute.metal import checks, disk_choice
 from bettercompute.protocol import messages
@@ -71,6 +71,11 @@ _VOLUME_WWN: Final = "naa.6"
 _NAMESPACE_WWNS: Final = ("eui.", "nvme.", "uuid.")
 
 
+class _Problem(NamedTuple):
+    reason: str
+    description: str
+
+
 def check_request(request: MachineRequest) -> None:
     """Refuse a bad name, and `with_bcd` without a tenant: that mistake would give a customer one of our nodes."""
     check_name(request.tenant)
@@ -101,18 +106,20 @@ def why_unconfirmed() -> str:
 
 def check_machines(machines: Sequence[Machine], *, tenant: str) -> None:
     """Refuse the deployment if any machine may not go to this tenant, or to the provider if `tenant` is empty."""
-    problems = {machine.name: _problem(machine, tenant) for machine in machines}
+    problems = {machine.name: _deployment_problem(machine, tenant) for machine in machines}
     for reason, fix in _FIXES.items():
-        refused = {name: problem[1] for name, problem in problems.items() if problem and problem[0] == reason}
+        refused = {
+            name: problem.description for name, problem in problems.items() if problem and problem.reason == reason
+        }
         refuse_each(reason, refused, cure=fix)
 
 
 def obstacle(machine: Machine, *, tenant: str) -> tuple[str, str] | None:
     """Return the reason and the message why one machine may not be deployed for this tenant."""
-    if (problem := _problem(machine, tenant)) is None:
+    if (problem := _deployment_problem(machine, tenant)) is None:
         return None
-    reason, what = problem
-    return reason, f"{what}: {_FIXES[reason].replace('NAME', machine.name)}"
+    fix = _FIXES[problem.reason].replace("NAME", machine.name)
+    return problem.reason, f"{problem.description}: {fix}"
 
 
 async def amend(queries: Queries, request: MachineRequest, planned: PlannedMachine) -> PlannedMachine:
@@ -122,7 +129,7 @@ async def amend(queries: Queries, request: MachineRequest, planned: PlannedMachi
         return planned
     present = machine.hardware.disks.disks
     if request.action is Action.DEPLOY and machine.check_failed:
-        planned = _warned(planned, f"it has failed its check: see `better-compute machines show {machine.name}`")
+        planned = _with_warning(planned, f"it has failed its check: see `better-compute machines show {machine.name}`")
     if planned.disks and (left_out := [disk for disk in disk_choice.writable(present) if disk not in planned.disks]):
         planned = replace(planned, left_out=left_out)
     other_disks = [disk for disk in disk_choice.built_in(present) if disk not in planned.disks]
@@ -169,7 +176,7 @@ async def _amend_wipe(
         stays = f"it stays rented to {machine.tenant} until all its disks are wiped at clear or purge"
         if request.write_off:
             refuse_each(_NOT_WIPED, {machine.name: stays}, cure="only that takes --write-off")
-        return _warned(planned, stays)
+        return _with_warning(planned, stays)
     return await _require_write_offs(queries, request, planned, present)
 
 
@@ -177,9 +184,9 @@ async def _with_whole_drives(queries: Queries, planned: PlannedMachine, *, write
     """Add the NVMe drives that are erased whole, and warn of those whose namespaces have changed."""
     drives = await write_offs.whole_drives(queries, planned.machine, planned.disks, write_off=write_off)
     planned = replace(planned, whole_drives=drives)
-    # A minimum capacity other than 0 means that one of the namespaces that the tenant had is missing.
-    if changed := ", ".join(printable(serial) for serial in drives if drives[serial]):
-        planned = _warned(planned, f"the namespaces of {changed} have changed: it gets a single one again")
+    # `drives` maps each serial to a minimum capacity, which is 0 unless a namespace that the tenant had is missing.
+    if changed := ", ".join(printable(serial) for serial, min_capacity in drives.items() if min_capacity):
+        planned = _with_warning(planned, f"the namespaces of {changed} have changed: it gets a single one again")
     return planned
 
 
@@ -199,16 +206,18 @@ async def _require_write_offs(
     wiped = [*planned.disks, *(write_offs.erased_of(machine) if planned.erased_before else ())]
     # The disks that this wipe leaves out, including those that a tenant had and that are now missing.
     unreached = await write_offs.unreached(queries, machine, wiped) if machine.tenant else []
-    # A missing namespace needs no write-off if its whole drive is erased.
+
+    def is_erased_with_its_drive(disk: messages.Disk) -> bool:
+        """Return whether this is a missing NVMe namespace whose whole drive is erased. It needs no write-off."""
+        return disk not in present and disk.serial in planned.whole_drives
+
     unerased = [
-        disk
-        for disk in unreached
-        if disk in present or disk.serial not in planned.whole_drives or write_offs.is_named(disk, request.write_off)
+        disk for disk in unreached if not is_erased_with_its_drive(disk) or write_offs.is_named(disk, request.write_off)
     ]
     fixes = dict.fromkeys(_TAKE_OR_WRITE_OFF if disk in present else _fix_for_missing(disk) for disk in unerased)
     write_offs.check_named(machine, unerased, request.write_off, cure="; ".join(fixes))
     warning = f"writes off {write_offs.described(unerased)}, where data of {machine.tenant} stays"
-    return _warned(planned, warning) if unerased else planned
+    return _with_warning(planned, warning) if unerased else planned
 
 
 def _refuse_read_only_disks(machine: Machine, disks: Sequence[messages.Disk]) -> None:
@@ -220,7 +229,7 @@ def _refuse_read_only_disks(machine: Machine, disks: Sequence[messages.Disk]) ->
 def _warn_of_bios_boot_order(planned: PlannedMachine, other_disks: Sequence[messages.Disk]) -> PlannedMachine:
     if bootable := _with_partitions(planned.machine, other_disks):
         problem = f"its BIOS starts the first disk that has boot code, and {_names(bootable)} may have some"
-        return _warned(planned, f"{problem}: wipe that disk at the level signatures, or check the boot order")
+        return _with_warning(planned, f"{problem}: wipe that disk at the level signatures, or check the boot order")
     return planned
 
 
@@ -253,7 +262,7 @@ async def _clear_or_refuse_our_data(
         refuse_each(_NOT_WIPED, {planned.machine.name: problem}, cure=_FIXES[_NOT_WIPED])
     if request.wipe_level not in ERASING and any(disk in with_our_data for disk in planned.disks):
         clearing = replace(planned, wipe_level=WipeLevel.CLEAR)
-        planned = _warned(clearing, f"your system's data is first cleared from {_names(planned.disks)}")
+        planned = _with_warning(clearing, f"your system's data is first cleared from {_names(planned.disks)}")
     return planned
 
 
@@ -282,14 +291,14 @@ def _with_partitions(machine: Machine, disks: Sequence[messages.Disk]) -> list[m
     return [disk for disk in disks if disk in unerased and (disk.partitions or disk_choice.target_of(disk) in written)]
 
 
-def _problem(machine: Machine, tenant: str) -> tuple[str, str] | None:
-    """Return the reason and the description of what forbids a deployment for this tenant, if anything does."""
+def _deployment_problem(machine: Machine, tenant: str) -> _Problem | None:
+    """Return what forbids a deployment for this tenant, if anything does."""
     if machine.tenant not in {"", tenant}:
-        return _NOT_WIPED, f"its disks may hold data of {machine.tenant}"
+        return _Problem(_NOT_WIPED, f"its disks may hold data of {machine.tenant}")
     if tenant and bmcs.target_of(machine) is None:
-        return _NO_BMC, "without a BMC, its user and its password, it could not be taken back"
+        return _Problem(_NO_BMC, "without a BMC, its user and its password, it could not be taken back")
     if tenant and not machine.tenant and machine.check_failed:
-        return checks.CHECK_FAILED, "it has failed its check"
+        return _Problem(checks.CHECK_FAILED, "it has failed its check")
     return None
 
 
@@ -311,7 +320,7 @@ async def _with_our_data(
     return [disk for disk in disks if disk in unerased and (disk.serial, disk.wwn) not in erased]
 
 
-def _warned(planned: PlannedMachine, warning: str) -> PlannedMachine:
+def _with_warning(planned: PlannedMachine, warning: str) -> PlannedMachine:
     return replace(planned, warning="; ".join(filter(None, (planned.warning, warning))))
 
 

@@ -45,8 +45,8 @@ async def remember(transaction: Transaction, machine: Machine) -> None:
         present = machine.hardware.disks.disks
         # Skip removable disks without a serial or WWN, because no wipe can address them. If such a disk is present
         # again, it blocks the machine's wipe.
-        fixed = disk_choice.built_in(present)
-        disks = [disk for disk in disk_choice.local(present) if not _is_unnamed_removable(disk, fixed)]
+        built_in = disk_choice.built_in(present)
+        disks = [disk for disk in disk_choice.local(present) if not _is_unnamed_removable(disk, built_in)]
         await tenant_disks.add(transaction, disks, machine=machine.name, tenant=machine.tenant)
 
 
@@ -56,9 +56,10 @@ def left_out(machine: Machine, wiped: Sequence[messages.Disk]) -> list[messages.
     A removable disk without a serial or WWN is always returned, because no wipe can address it.
     """
     present = _present(machine)
-    fixed, local = disk_choice.built_in(present), disk_choice.local(present)
+    built_in = disk_choice.built_in(present)
+    local = disk_choice.local(present)
     uncovered = _uncovered(local, wiped)
-    return [disk for disk in local if disk in uncovered or _is_unnamed_removable(disk, fixed)]
+    return [disk for disk in local if disk in uncovered or _is_unnamed_removable(disk, built_in)]
 
 
 def erased_of(machine: Machine) -> list[messages.Disk]:
@@ -125,6 +126,7 @@ async def note_wipe(
     }
     await tenant_disks.erased_drives(transaction, erased_whole, machine=machine.name)
     present = _present(machine)
+    # Erasing a whole drive deletes the namespaces that the inspection lists, and creates `namespaces` instead.
     replaced = [disk for serial in erased_whole for disk in disk_choice.namespaces(present, serial)]
     await tenant_disks.erased(transaction, replaced, machine=machine.name)
     if machine.hardware is not None and replaced:
@@ -135,9 +137,11 @@ async def note_wipe(
         hardware.disks.disks.extend([*(disk for disk in present if disk not in replaced), *namespaces])
         await machines.amend_hardware(transaction, name=machine.name, hardware=hardware)
     # Wiping NVMe namespaces one by one does not count as erasing the drive, because a tenant may have hidden others.
-    of_partly_wiped_drives = _parts_of_drives(present, target) if machine.tenant and not target.all_disks else []
-    uncounted = list(map(_as_record, (*replaced, *of_partly_wiped_drives)))
-    return [*(disk for disk in target.disks if disk not in uncounted), *map(_as_record, namespaces)]
+    is_partial_tenant_wipe = bool(machine.tenant) and not target.all_disks
+    of_partly_wiped_drives = _namespaces_of_partly_wiped_drives(present, target) if is_partial_tenant_wipe else []
+    uncounted = [_as_record(disk) for disk in (*replaced, *of_partly_wiped_drives)]
+    counted = [disk for disk in target.disks if disk not in uncounted]
+    return [*counted, *map(_as_record, namespaces)]
 
 
 def is_named(disk: messages.Disk, names: Sequence[str]) -> bool:
@@ -149,8 +153,8 @@ def check_named(machine: Machine, disks: Sequence[messages.Disk], names: Sequenc
     """Refuse unless the serials and WWNs that an admin writes off are just those of the disks that stay unerased."""
     if stray := [name for name in names if not any(is_named(disk, [name]) for disk in disks)]:
         problem = f"{shown(stray[0])} is no disk that would keep a customer's data"
-        others = f"those are {described(disks)}" if disks else "leave --write-off out"
-        refuse_each("wrong-disk", {machine.name: problem}, cure=others)
+        fix = f"those are {described(disks)}" if disks else "leave --write-off out"
+        refuse_each("wrong-disk", {machine.name: problem}, cure=fix)
     if not_written_off := [disk for disk in disks if not is_named(disk, names)]:
         problem = f"data of {machine.tenant} would stay on {described(not_written_off)}"
         if any(UNNAMED in _names(disk) for disk in not_written_off):
@@ -189,7 +193,7 @@ def _is_unnamed_removable(disk: messages.Disk, built_in: Sequence[messages.Disk]
     return not (disk.serial or disk.wwn) and disk not in built_in
 
 
-def _parts_of_drives(present: Sequence[messages.Disk], target: Target) -> list[messages.Disk]:
+def _namespaces_of_partly_wiped_drives(present: Sequence[messages.Disk], target: Target) -> list[messages.Disk]:
     """Return the wiped NVMe namespaces whose drive also has a namespace that is not wiped."""
     named = [disk for disk in present if _as_record(disk) in target.disks]
     serials = {disk.serial for disk in named} - set(disk_choice.whole_drives(present, named))

@@ -226,7 +226,7 @@ async def foresee(
     queries = context.database
     modes = [_live_mode(candidate.instance, live=live, restartable=restartable) for candidate in leaving]
     found = [
-        await _with_live_mode(queries, candidate, live=mode, drop_snapshots=drop_snapshots)
+        await _choose_live_or_cold(queries, candidate, live=mode, drop_snapshots=drop_snapshots)
         for candidate, mode in zip(leaving, modes, strict=True)
     ]
     options: dict[_OptionKey, _MigrationOption] = {}
@@ -289,7 +289,7 @@ async def take_step(context: ServiceContext, node_id: str) -> bool:
     verdict = await ask(database, node_id, drain)
     if isinstance(verdict, Cancel):
         await drains.end(database, node_id, drain)
-    if verdict is not None or await drains.count_moves(database, node_id):
+    if verdict is not None or await drains.count_moves(database, node_id):  # it must not go on, or a migration runs
         return False
     if not all(host.is_reported for host in await capacity.hosts(database, node_ids=[node_id])):
         # The host has yet to report, as after a database restore. A migration would stop its guest, and then wait for
@@ -301,6 +301,7 @@ async def take_step(context: ServiceContext, node_id: str) -> bool:
     now_ms = await controller_runs.now_ms(database)
     just_off = [leaving for leaving in remaining if _has_just_powered_off(leaving.instance, drain, now_ms=now_ms)]
     candidates = [leaving for leaving in remaining if leaving not in just_off]
+    # Planning every instance is slow, so first try the next one alone.
     first = _next_without_plan(candidates, drain)
     if first is not None and await _try_move(context, first, drain):
         return True
@@ -310,7 +311,7 @@ async def take_step(context: ServiceContext, node_id: str) -> bool:
         replace(leaving, reason="") if _is_settling(leaving.instance, now_ms=now_ms) else leaving
         for leaving in foreseen
     ]
-    drain = replace(drain, skipped=_to_skip(planned, drain))
+    drain = replace(drain, skipped=_skip_reasons(planned, drain))
     for leaving in planned:
         if leaving.node_id is None:
             continue
@@ -322,7 +323,7 @@ async def take_step(context: ServiceContext, node_id: str) -> bool:
     return False
 
 
-def _to_skip(remaining: Sequence[Leaving], drain: Drain) -> dict[str, str]:
+def _skip_reasons(remaining: Sequence[Leaving], drain: Drain) -> dict[str, str]:
     """Return, by instance id, why instances are skipped: they have no new host, or cannot migrate live after all."""
     waiting = [
         leaving
@@ -355,7 +356,8 @@ async def _remaining(queries: Queries, node_id: str, *, since_ms: int | None, le
     )
     halt = _why_halted(node_id, latest.values(), since_ms=since_ms)
     found = [
-        _by_last_migration(resident, latest.get(resident.instance_id), since_ms=since_ms) for resident in residents
+        _status_from_last_migration(resident, latest.get(resident.instance_id), since_ms=since_ms)
+        for resident in residents
     ]
     return [leaving if leaving.is_moving else replace(leaving, reason=leaving.reason or halt) for leaving in found]
 
@@ -386,6 +388,7 @@ def _migration_order(instance: Instance, *, is_live: bool) -> tuple[bool, bool]:
 
 
 def _may_go_live(instance: Instance, drain: Drain) -> bool:
+    """Guess without a query whether an instance can migrate live. `live_moves.obstacle` has the full rules."""
     return drain.live is not False and instance.state not in _NOT_RUNNING and not instance.entry.device_ids
 
 
@@ -400,18 +403,19 @@ def _next_without_plan(remaining: Sequence[Leaving], drain: Drain) -> Leaving | 
         for candidate in remaining
         if not (candidate.reason or drain.skipped.get(candidate.instance.instance_id))
     ]
-    unskipped = (candidate for candidate in movable if candidate.instance_id not in drain.skipped)
+    not_deferred = (instance for instance in movable if instance.instance_id not in drain.skipped)
     first = min(
-        unskipped,
-        key=lambda candidate: _migration_order(candidate, is_live=_may_go_live(candidate, drain)),
+        not_deferred,
+        key=lambda instance: _migration_order(instance, is_live=_may_go_live(instance, drain)),
         default=None,
     )
     if first is None:
         return None
-    mode = _live_mode(first, live=drain.live, restartable=drain.restartable)
-    if _may_go_live(first, drain) or _goes_live(first, live=bool(mode)):
+    is_live_only = _live_mode(first, live=drain.live, restartable=drain.restartable) is True
+    if _may_go_live(first, drain) or _goes_live(first, live=is_live_only):
         return Leaving(instance=first, is_live=True)
-    is_its_turn = first.entry.device_ids or not any(_may_go_live(candidate, drain) for candidate in movable)
+    # A cold migration waits for all live ones, unless its instance has GPUs.
+    is_its_turn = first.entry.device_ids or not any(_may_go_live(instance, drain) for instance in movable)
     return Leaving(instance=first) if is_its_turn else None
 
 
@@ -424,11 +428,12 @@ async def _try_move(context: ServiceContext, leaving: Leaving, drain: Drain) -> 
 
 
 async def _move(context: ServiceContext, transaction: Transaction, *, leaving: Leaving, drain: Drain) -> None:
-    instance, destination = leaving.instance, _destination(drain)
+    instance = leaving.instance
+    destination = _destination(drain)
     if leaving.is_live:
         mode = _live_mode(instance, live=drain.live, restartable=drain.restartable)
         begin_move = partial(live_moves.begin, may_restart=mode is None)
-    elif drain.live is None:
+    elif drain.live is None:  # planned as cold, but it still migrates live if that has become possible
         begin_move = partial(live_moves.begin_either, cold_node_id=leaving.node_id)
     else:
         begin_move = partial(moves.begin)
@@ -447,7 +452,9 @@ def _goes_live(instance: Instance, *, live: bool) -> bool:
     return live and instance.state not in _NOT_RUNNING
 
 
-async def _with_live_mode(queries: Queries, leaving: Leaving, *, live: bool | None, drop_snapshots: bool) -> Leaving:
+async def _choose_live_or_cold(
+    queries: Queries, leaving: Leaving, *, live: bool | None, drop_snapshots: bool
+) -> Leaving:
     """Decide whether an instance tries a live migration, and note why it cannot, or cannot migrate at all."""
     if leaving.is_moving:
         return leaving
@@ -517,16 +524,16 @@ def _with_restart_not_allowed(leaving: Leaving, option: _MigrationOption, rehear
 async def residents_of(queries: Queries, node_id: str, *, leaves_stopped: bool) -> list[Instance]:
     """Return a host's instances, the largest first: they are the hardest to place."""
     found = await instances.of_host(queries, node_id, statuses=())
-    passed_over = (State.DELETING, State.LOST, State.IMPORTING, *_NOT_RUNNING) if leaves_stopped else (State.DELETING,)
+    ignored = (State.DELETING, State.LOST, State.IMPORTING, *_NOT_RUNNING) if leaves_stopped else (State.DELETING,)
     # A row with `part_of` is the hidden second instance of a migration.
-    residents = [instance for instance in found if instance.part_of is None and instance.state not in passed_over]
+    residents = [instance for instance in found if instance.part_of is None and instance.state not in ignored]
     return sorted(
         residents,
         key=lambda instance: (-len(instance.entry.device_ids), -instance.entry.memory_bytes, instance.instance_id),
     )
 
 
-def _by_last_migration(instance: Instance, last: Workflow | None, *, since_ms: int | None) -> Leaving:
+def _status_from_last_migration(instance: Instance, last: Workflow | None, *, since_ms: int | None) -> Leaving:
     """Return an instance's status according to its last migration, whose `node_ids` are the source and the target."""
     if last is None or last.state is WorkflowState.SUCCEEDED:
         return Leaving(instance=instance)
@@ -534,7 +541,7 @@ def _by_last_migration(instance: Instance, last: Workflow | None, *, since_ms: i
         if last.node_ids[0] != instance.node_id:
             return Leaving(instance=instance)  # it is arriving, and leaves afterwards
         return Leaving(instance=instance, node_id=last.node_ids[1], is_moving=True, is_live=MoveData.of(last.data).live)
-    if since_ms is None or (last.ended_at_ms or 0) < since_ms:
+    if since_ms is None or (last.ended_at_ms or 0) < since_ms:  # a failure before this drain does not count
         return Leaving(instance=instance)
     stayed = Leaving(instance=instance, is_restarting=instance.state is State.STARTING)
     if last.reason == PAUSED:  # a pause is no failure, so the drain tries again

@@ -31,17 +31,17 @@ __all__: list[str] = []
 
 
 async def recreate_missing_workflows(
-    context: ServiceContext, transaction: Transaction, node_id: str, live: Sequence[messages.InstanceSpec]
+    context: ServiceContext, transaction: Transaction, node_id: str, host_specs: Sequence[messages.InstanceSpec]
 ) -> dict[str, str]:
-    """Recreate the missing workflows of the live migrations in `live`, the specs of a locked host.
+    """Recreate the missing workflows of the live migrations in the specs of a locked host.
 
     Return, by instance id, the peers that have not reported since the restore, so that their workflows must wait.
     """
     awaited = {}
-    for spec in live:
+    for spec in host_specs:
         if not _is_moving(spec) or await workflow_of(transaction, spec):
             continue
-        peer_id = await instances.find_host_by_link_key(transaction, spec.move.peer.public_key)
+        peer_id = await _peer_of(transaction, spec)
         # Hosts are normally locked in the order of their ids, but not here. That happens only after a restore, and the
         # transaction is retried after a deadlock.
         if peer_id is None or peer_id == node_id or not await room.lock_host(transaction, peer_id, mark=False):
@@ -51,16 +51,16 @@ async def recreate_missing_workflows(
         peer_instances = await instances.of_host(transaction, peer_id, statuses=())
         other = next((candidate for candidate in peer_instances if _is_other_end(candidate.entry, spec)), None)
         # The other end must also name this host as its peer.
-        if (
-            own
-            and other
-            and await instances.find_host_by_link_key(transaction, other.entry.move.peer.public_key) == node_id
-        ):
+        if own and other and await _peer_of(transaction, other.entry) == node_id:
             instance, copy = (other, own) if spec.move.incoming else (own, other)
-            await _begin(context, transaction, instance, copy=copy)
+            await _recreate_workflow(context, transaction, instance, copy=copy)
         elif await _is_unreported_since_restore(transaction, peer_id):
             awaited[spec.instance_id] = peer_id
     return awaited
+
+
+async def _peer_of(transaction: Transaction, spec: messages.InstanceSpec) -> str | None:
+    return await instances.find_host_by_link_key(transaction, spec.move.peer.public_key)
 
 
 async def _is_unreported_since_restore(queries: Queries, node_id: str) -> bool:
@@ -73,16 +73,19 @@ def move_id_of(workflow: Workflow) -> str:
     return MigrationAttempts.of(workflow.data).move_id or workflow.workflow_id
 
 
-async def workflow_of(queries: Queries, entry: messages.InstanceSpec) -> Workflow | None:
+async def workflow_of(queries: Queries, spec: messages.InstanceSpec) -> Workflow | None:
     """Return the workflow of the live migration that a spec names.
 
     The first attempt has the workflow's id. A later attempt has its own id, and is found only while the workflow runs.
     """
-    if workflow := await instance_workflows.get(queries, entry.move.move_id):
+    if workflow := await instance_workflows.get(queries, spec.move.move_id):
         return workflow
-    row = await instances.get(queries, entry.instance_id)
-    running = await instance_workflows.running(queries, row.part_of or row.instance_id) if row else None
-    return running if running and move_id_of(running) == entry.move.move_id else None
+    row = await instances.get(queries, spec.instance_id)
+    if row is None:
+        return None
+    migrating_id = row.part_of or row.instance_id  # a copy is a part of the migrating instance
+    running = await instance_workflows.running(queries, migrating_id)
+    return running if running and move_id_of(running) == spec.move.move_id else None
 
 
 def _is_moving(spec: messages.InstanceSpec) -> bool:
@@ -96,7 +99,9 @@ def _is_other_end(other: messages.InstanceSpec, spec: messages.InstanceSpec) -> 
     return is_same and _is_moving(other) and other.move.incoming != spec.move.incoming
 
 
-async def _begin(context: ServiceContext, transaction: Transaction, instance: Instance, *, copy: Instance) -> None:
+async def _recreate_workflow(
+    context: ServiceContext, transaction: Transaction, instance: Instance, *, copy: Instance
+) -> None:
     spec = instance.entry
     data = MoveData(
         live=True,
@@ -117,7 +122,7 @@ async def _begin(context: ServiceContext, transaction: Transaction, instance: In
         step=Phase.COPYING,
         data=data.stored(),
     )
-    if await instance_workflows.begin(transaction, workflow) is None:
+    if await instance_workflows.begin(transaction, workflow) is None:  # the instance has another running workflow
         return
     # After the restore, the copy was adopted as an ordinary instance. Waive its charges, and store it again as a hidden
     # part of the migrating instance.

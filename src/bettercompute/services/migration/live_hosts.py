@@ -28,8 +28,14 @@ from bettercompute.workflows.live_move import WAIT_TIMEOUT_MS
 
 __all__: list[str] = []
 
-_REMEMBERED_MS: Final = 86_400_000
-_FULL: Final = (placement.NO_MEMORY, placement.MEMORY_IN_USE, placement.NO_VCPUS, placement.NO_DISK, placement.NO_SPACE)
+_REFUSAL_LIFETIME_MS: Final = 86_400_000
+_NO_CAPACITY_REASONS: Final = (
+    placement.NO_MEMORY,
+    placement.MEMORY_IN_USE,
+    placement.NO_VCPUS,
+    placement.NO_DISK,
+    placement.NO_SPACE,
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,19 +50,17 @@ class HostCriteria:
     def demands(self, *, with_refusers: bool = True, without: Collection[str] = ()) -> list[Demand]:
         """Return the demands to try in order: ready hosts, hosts worth waiting for, then hosts that refused before."""
         refusers = [refusal.node_id for refusal in self.earlier]
-        # Up to two rounds. The first avoids the refusers, and is skipped if the guest itself was the obstacle. The
-        # second avoids no host.
-        avoided: list[list[str]] = []
-        if not is_guest_the_obstacle(self.earlier):
-            avoided.append(refusers)
+        demands: list[Demand] = []
+        if not is_guest_the_obstacle(self.earlier):  # otherwise any other host would fail in the same way
+            demands += self._ready_then_awaited(avoid=[*without, *refusers])
         if with_refusers and refusers:
-            avoided.append([])
-        return [
-            replace(self.needed, avoid=(*self.needed.avoid, *without, *avoid), awaits_since_ms=since_ms)
-            for avoid in avoided
-            # First only the hosts that are ready, then also those that have just gone offline or have yet to report.
-            for since_ms in (None, self.now_ms - WAIT_TIMEOUT_MS)
-        ]
+            demands += self._ready_then_awaited(avoid=without)
+        return demands
+
+    def _ready_then_awaited(self, *, avoid: Collection[str]) -> list[Demand]:
+        """Return a demand for a ready host, and one that also takes a host that just went offline or has to report."""
+        demand = replace(self.needed, avoid=(*self.needed.avoid, *avoid), awaits_since_ms=None)
+        return [demand, replace(demand, awaits_since_ms=self.now_ms - WAIT_TIMEOUT_MS)]
 
     @property
     def why_refused(self) -> str:
@@ -73,32 +77,33 @@ async def build_host_criteria(queries: Queries, instance: Instance, needed: Dema
     guest_needs = live_migration_requirements.requirements_from_report(report, status)
     needed = replace(needed, capabilities=(*needed.capabilities, capabilities.INSTANCE_LIVE_MOVE), live=guest_needs)
     now_ms = await controller_runs.now_ms(queries)
-    return HostCriteria(needed=needed, earlier=await _earlier(queries, instance, now_ms=now_ms), now_ms=now_ms)
+    return HostCriteria(needed=needed, earlier=await _earlier_refusals(queries, instance, now_ms=now_ms), now_ms=now_ms)
 
 
 async def choose(
-    queries: Queries, entry: messages.InstanceSpec, criteria: HostCriteria, *, without: Collection[str] = ()
+    queries: Queries, spec: messages.InstanceSpec, criteria: HostCriteria, *, without: Collection[str] = ()
 ) -> tuple[Demand, str]:
     """Return the best host with the demand that it meets, or refuse. It locks nothing."""
-    refusals: list[Refused] = []
+    errors: list[Refused] = []
     for demand in criteria.demands(without=without):
         try:
-            return demand, await relocation.choose(queries, entry, demand)
+            return demand, await relocation.choose(queries, spec, demand)
         except Refused as refused:
-            refusals.append(refused)
-    # The last two demands include the refusers. Report the first of the two, which takes hosts in their current state.
-    raise refusals[-2]
+            errors.append(refused)
+    # The demands come in pairs, and the last pair excludes the fewest hosts. Report why it found no ready host.
+    *_, no_ready_host, _no_awaited_host = errors
+    raise no_ready_host
 
 
-async def check_no_capacity_being_freed(queries: Queries, entry: messages.InstanceSpec, criteria: HostCriteria) -> None:
+async def check_no_capacity_being_freed(queries: Queries, spec: messages.InstanceSpec, criteria: HostCriteria) -> None:
     """Refuse a cold migration while a deletion is freeing capacity on a host that could take the guest live."""
     rejected_by_reason = (await room.preview(queries, criteria.needed)).against
-    full_node_ids = [host.node_id for reason in _FULL for host in rejected_by_reason.get(reason, ())]
+    full_node_ids = [host.node_id for reason in _NO_CAPACITY_REASONS for host in rejected_by_reason.get(reason, ())]
     if not full_node_ids:
         return
     since_ms = criteria.now_ms - WAIT_TIMEOUT_MS
     if node_id := await capacity.find_host_deleting_instance(queries, node_ids=full_node_ids, since_ms=since_ms):
-        problem = f"{node_id} is freeing capacity with which {entry.name} may migrate live"
+        problem = f"{node_id} is freeing capacity with which {spec.name} may migrate live"
         raise conflict(Code.INSTANCE_BUSY, problem, "try again in a moment, or add --no-live")
 
 
@@ -117,7 +122,7 @@ def status_in(report: messages.AttestedReportBody, allocation_id: str) -> messag
     )
 
 
-async def _earlier(queries: Queries, instance: Instance, *, now_ms: int) -> list[Refusal]:
+async def _earlier_refusals(queries: Queries, instance: Instance, *, now_ms: int) -> list[Refusal]:
     """Return the lasting refusals of the instance's last migration, if recent and in the guest's current boot.
 
     A refusal is lasting if it is its host's latest, and its reason is not transient.
@@ -125,8 +130,10 @@ async def _earlier(queries: Queries, instance: Instance, *, now_ms: int) -> list
     latest = await instance_workflows.latest(queries, [instance.instance_id], workflow_type=moves.TYPE)
     if (last := latest.get(instance.instance_id)) is None:
         return []
-    spec, attempts = instance.entry, MigrationAttempts.of(last.data)
+    spec = instance.entry
+    attempts = MigrationAttempts.of(last.data)
     if last.state is WorkflowState.RUNNING:
         return attempts.earlier  # the running migration has stored the refusals of its predecessors
-    is_same_guest = (MoveData.of(last.data).source_allocation_id, attempts.boots) == (spec.allocation_id, spec.boots)
-    return attempts.lasting if is_same_guest and now_ms - (last.ended_at_ms or 0) < _REMEMBERED_MS else []
+    is_same_boot = (MoveData.of(last.data).source_allocation_id, attempts.boots) == (spec.allocation_id, spec.boots)
+    is_recent = now_ms - (last.ended_at_ms or 0) < _REFUSAL_LIFETIME_MS
+    return attempts.lasting if is_same_boot and is_recent else []

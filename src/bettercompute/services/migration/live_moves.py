@@ -203,10 +203,9 @@ async def _try_host(
         prepared_from_ms=await controller_runs.now_ms(transaction),
     )
     data = await pool_moves.attach(context, transaction, data, spec, node_id=target)
-    # Copying must wait for the keys of shared disks, for a target that may be offline, and for a guest that is
-    # starting.
-    is_ready = not (data.shares_disks or needed.awaits_since_ms or locked.state is State.STARTING)
-    is_ready = is_ready and (await live_hosts.read_last_report(transaction, locked.node_id)).HasField("room")
+    # Copying waits for the keys of shared disks, for a target that may be offline, and for a guest that is starting.
+    must_prepare = data.shares_disks or needed.awaits_since_ms or locked.state is State.STARTING
+    is_ready = not must_prepare and await _has_reported_capacity(transaction, locked.node_id)
     workflow = await workflows.begin(
         context,
         transaction,
@@ -238,6 +237,11 @@ async def _try_host(
         node_ids=workflow.node_ids,
     )
     return workflow
+
+
+async def _has_reported_capacity(queries: Queries, node_id: str) -> bool:
+    """Return whether a host's last report has its capacity and link, which a bcd that has just started omits."""
+    return (await live_hosts.read_last_report(queries, node_id)).HasField("room")
 
 
 async def take_step(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> bool:
@@ -272,11 +276,13 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
         case move.Clean():
             await migration.discard_second(transaction)
             await migration.enter(transaction, Phase.CLEANING)
-            return True
+            return True  # the next step may be possible at once
         case move.Finish():
             await workflows.end(context, transaction, migration.workflow, WorkflowState.SUCCEEDED)
         case move.Abandon(reason, message, keep):
-            if reason != move.OVERTAKEN and workflow.step not in (Phase.PREPARING, Phase.STARTING):
+            # The source's spec names the migration from the end of `PREPARING` until the switch.
+            is_in_source_spec = workflow.step not in (Phase.PREPARING, Phase.STARTING)
+            if reason != move.OVERTAKEN and is_in_source_spec:
                 await _end_in_source_spec(transaction, migration, keep_as_cancelled=False)
                 if data.reason is not None:  # report why it was withdrawn earlier
                     reason, message = data.reason, data.message or ""
@@ -312,8 +318,8 @@ async def end_forgotten(
             result.append(await _delete_if_forgotten(caller, transaction, spec, now_ms=now_ms))
             continue
         workflow = await forgotten_moves.workflow_of(transaction, spec) if spec.HasField("move") else None
-        is_known = not spec.HasField("move") or (workflow is not None and workflow.state is WorkflowState.RUNNING)
-        if is_known or spec.state == messages.INSTANCE_STATE_DELETED:
+        has_running_workflow = workflow is not None and workflow.state is WorkflowState.RUNNING
+        if not spec.HasField("move") or has_running_workflow or spec.state == messages.INSTANCE_STATE_DELETED:
             result.append(spec)
             continue
         state = messages.INSTANCE_STATE_RUNNING if spec.move.incoming else spec.state
@@ -343,7 +349,8 @@ async def _delete_if_forgotten(
 async def _exchange_links(transaction: Transaction, migration: moves.Move) -> None:
     """Give each host its peer's link, which starts the copy."""
     context, workflow, data, now_ms = migration.context, migration.workflow, migration.data, migration.now_ms
-    instance, move_id = migration.instance, move_id_of(workflow)
+    instance = migration.instance
+    move_id = move_id_of(workflow)
     assert instance is not None, "without it, the move is overtaken"
     spec = instance.entry
     source_link, target_link = [
@@ -351,7 +358,8 @@ async def _exchange_links(transaction: Transaction, migration: moves.Move) -> No
     ]
     # The copy gets the instance's spec, with the allocation that was reserved on the target, and its own id and name.
     target_spec = handover.housed(spec, like=await migration.reserved(transaction))
-    name, second_id = handover.suffixed(spec.name, "new"), context.world.ids.uuid7()
+    name = handover.suffixed(spec.name, "new")
+    second_id = context.world.ids.uuid7()
     arriving = handover.aside(
         target_spec, instance_id=second_id, name=name, now_ms=now_ms, role=FieldCopyScope.LIVE_TARGET
     )
@@ -425,16 +433,16 @@ async def _fail(transaction: Transaction, migration: moves.Move, why_no_retry: s
     `why_no_retry` says why the next attempt, live or cold, could not begin. Empty: none was tried.
     """
     attempts, data = MigrationAttempts.of(migration.workflow.data), migration.data
-    *others, last = attempts.refusals or [Refusal("", "not-moved", data.why_not_live or "")]
-    notes = [f"{refusal.node_id} was tried too ({refusal.reason})" for refusal in others]
+    refusals = attempts.refusals or [Refusal("", "not-moved", data.why_not_live or "")]
+    *earlier, last = refusals
+    notes = [f"{refusal.node_id} was tried too ({refusal.reason})" for refusal in earlier]
     if data.may_restart and last in attempts.lasting and not why_no_retry:
         notes.append("the VM was not restarted, but will be if a repeat of the migration fails in the same way")
     # Stay in this phase, and only clear `why_not_live`.
     await migration.enter(transaction, Phase(migration.workflow.step), why_not_live=None)
     reason = "not-moved" if why_no_retry and _may_restart(migration) else last.reason
-    await migration.abandon(
-        transaction, reason, "; ".join(filter(None, (last.message, *notes, why_no_retry))), keep=False
-    )
+    message = "; ".join(filter(None, (last.message, *notes, why_no_retry)))
+    await migration.abandon(transaction, reason, message, keep=False)
 
 
 async def _start_over(transaction: Transaction, migration: moves.Move) -> None:
@@ -541,13 +549,13 @@ async def _host_statuses(queries: Queries, migration: moves.Move) -> Words:
 async def _note_undecided(transaction: Transaction, migration: moves.Move) -> None:
     """Begin an outage and alert an operator, because the guest stays paused while the source host is silent."""
     context, instance = migration.context, migration.instance
-    old, new = migration.workflow.node_ids
+    source, target = migration.workflow.node_ids
     assert instance is not None, "without it, the move is overtaken"
     await outages.begin_pause(
         context, transaction, instance, since_ms=migration.data.received_at_ms or migration.now_ms
     )
-    fix = f"start its bcd, or, if the machine is off for good, run `better-compute capacity lost {old}`"
-    message = f"the guest is paused on {new} until {old} says whether it has kept it: {fix}"
+    fix = f"start its bcd, or, if the machine is off for good, run `better-compute capacity lost {source}`"
+    message = f"the guest is paused on {target} until {source} says whether it has kept it: {fix}"
     await workflows.call_person(context, transaction, migration.workflow, moves.UNDECIDED, message)
 
 

@@ -41,12 +41,12 @@ async def declare(context: ServiceContext, transaction: Transaction, node_id: st
 
     A connected host is accepted only if it cannot reach Ceph, and then loses only its pooled VMs.
     """
-    locked = await room.lock_host(transaction, node_id)
+    host = await room.lock_host(transaction, node_id)
     await nodes.lock_session(transaction, node_id=node_id)
     node = await nodes.get(transaction, node_id=node_id)
     if node is None:
         raise await no_node(transaction, [node_id])
-    if locked is None:
+    if host is None:
         problem = f"node {node_id} has never had instances or bookings"
         raise conflict(Code.NOTHING_TO_DO, problem, "`better-compute nodes forget` removes it")
     is_connected = node.state == "connected"
@@ -64,7 +64,7 @@ async def declare(context: ServiceContext, transaction: Transaction, node_id: st
             await identities.count_ending(transaction, node_id=node_id)
             await capacity.set_lost(transaction, node_id=node_id)
         booking_ids = await bookings.give_up(context, transaction, node_id)
-        lost_specs = await take(context, transaction, node_id) or ()
+        lost_specs = await take(context, transaction, node_id) or ()  # ends the allocations of its local VMs
         details = {"instances": len(lost_specs), "bookings": len(booking_ids)}
     await fences.force_fence(context, transaction, node_id, asked_by=asked_by, why=why, evicts=is_connected)
     await context.record(
@@ -92,7 +92,7 @@ async def take(context: ServiceContext, transaction: Transaction, node_id: str) 
         return None
     found = await instances.of_host(transaction, node_id, statuses=())
     # The disks of a pooled instance outlive its host, so its allocation stays until the host is fenced.
-    pooled = [vm.entry for vm in found if is_pooled(vm.entry) and vm.entry.state != messages.INSTANCE_STATE_DELETED]
+    pooled = [vm.entry for vm in found if is_pooled(vm.entry) and not _is_deleted(vm)]
     gone = [vm for vm in found if vm.entry not in pooled]
     allocation_ids = [vm.entry.allocation_id for vm in gone if not vm.given_up]
     for allocation_id in allocation_ids:
@@ -106,7 +106,12 @@ async def take(context: ServiceContext, transaction: Transaction, node_id: str) 
     await editing.store_reported_instances(
         context, transaction, items, node_id=node_id, before=before, by=f"node/{node_id}"
     )
-    return [*pooled, *(vm.entry for vm in gone if vm.entry.state != messages.INSTANCE_STATE_DELETED)]
+    return [*pooled, *(vm.entry for vm in gone if not _is_deleted(vm))]
+
+
+def _is_deleted(vm: Instance) -> bool:
+    """Return whether somebody has requested the VM's deletion. Its host may not have confirmed that."""
+    return vm.entry.state == messages.INSTANCE_STATE_DELETED
 
 
 async def take_back(transaction: Transaction, found: Sequence[Instance]) -> dict[str, Instance]:

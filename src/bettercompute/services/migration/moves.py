@@ -81,7 +81,8 @@ async def begin(
     replaces.
     """
     imports.check_finished(instance.entry)
-    if not (shares_disks := pool_moves.stays_in_pool(instance.entry, destination)):
+    shares_disks = pool_moves.stays_in_pool(instance.entry, destination)
+    if not shares_disks:
         await chains.store_named(context, transaction, None)  # refuses if there is no backup storage
     if instead_of is None and (other := await instance_workflows.running(transaction, instance.instance_id)):
         raise workflows.busy(instance, other)
@@ -134,7 +135,7 @@ async def begin(
     if not spec.made:  # the new host makes the disks from the instance's own image
         # If that image is a backup which the old host may read, let the new host read it too.
         await chains.admit_like(transaction, spec.image, node_id=target, like=locked.node_id)
-    if not data.target_pool:
+    if not data.target_pool:  # otherwise `Move.stop` stops the guest, once the target has its keys
         await write(context, transaction, workflow, stopped, node_id=locked.node_id, before=locked)
     pools = {} if destination.pool is None else {"from_pool": data.source_pool, "to_pool": data.target_pool}
     await context.record(
@@ -181,7 +182,8 @@ async def check_movable(
     destination: Destination | None = None,
 ) -> None:
     """Refuse an instance whose host cannot hand it over."""
-    name, destination = instance.entry.name, destination or Destination()
+    name = instance.entry.name
+    destination = destination or Destination()
     if pool_disks.is_pooled(instance.entry) and instance.host_away_since_ms is not None:
         raise relocation.fence_required_error(instance)
     repair = f"`better-compute instances repair {name} --dry-run`"
@@ -272,8 +274,8 @@ def _check_reported(facts: Facts, name: str, *, host_is_off: bool) -> None:
     for side in must_report:
         if side.is_outdated:
             problem = f"the database was restored, and {side.node_id} has not reported how far this migration got"
-            can_vouch = side is target and not facts.shares_disks
-            fix = "add --host-is-off" if can_vouch else f"run `better-compute capacity lost {side.node_id}`"
+            accepts_host_is_off = side is target and not facts.shares_disks
+            fix = "add --host-is-off" if accepts_host_is_off else f"run `better-compute capacity lost {side.node_id}`"
             raise conflict(Code.DATABASE_RESTORED, problem, f"wait until it has, or, if the machine is off, {fix}")
     if facts.silent_host:
         raise unreported.refusal(name, node_id=facts.silent_host)
@@ -378,8 +380,8 @@ class Move:
         return Facts(
             silent_host=silent_host,
             phase=phase,
-            source=await self._side(transaction, source, is_target=False),
-            target=await self._side(transaction, target, is_target=True),
+            source=await self._host_facts(transaction, source, is_target=False),
+            target=await self._host_facts(transaction, target, is_target=True),
             is_switch_forgotten=is_cold_before_switch and await self._target_reports_instance(transaction),
             is_overtaken=(
                 is_allocation_taken
@@ -465,9 +467,11 @@ class Move:
             await self.turn_back(transaction, outcome.reason, outcome.message)
             return True
         if isinstance(outcome, Copied) and may_deliver:
-            spec = self._as_stopped_copy(handover.housed(instance.entry, like=await self.reserved(transaction)), "new")
-            name, firmware = f"move-{self.workflow.workflow_id}", spec.image.firmware
-            handover.make_from(spec, {disk.volume_id: disk.image(name=name) for disk in outcome.copies})
+            spec = await self._copy_for_target(transaction, instance)
+            # The target creates its disks from the uploads. They replace the spec's image, but not its firmware.
+            image_name = f"move-{self.workflow.workflow_id}"
+            firmware = spec.image.firmware
+            handover.make_from(spec, {disk.volume_id: disk.image(name=image_name) for disk in outcome.copies})
             spec.image.firmware = firmware
             target = self.workflow.node_ids[1]
             if self.data.keeps_snapshots:
@@ -501,7 +505,8 @@ class Move:
 
     async def turn_back(self, transaction: Transaction, reason: str, message: str) -> None:
         """Carry out `move.TurnBack`: begin the rollback, with the instance stopped on the source host."""
-        instance, data = self._instance, replace(self.data, turned_at_ms=self.now_ms, reason=reason, message=message)
+        instance = self._instance
+        data = replace(self.data, turned_at_ms=self.now_ms, reason=reason, message=message)
         await copies.stop(self.context, transaction, self.workflow)
         if self.workflow.step == Phase.STARTING and self.second is not None:  # undo the switch
             source = self.workflow.node_ids[0]
@@ -608,9 +613,7 @@ class Move:
         elif self.data.target_pool and self.instance and not (self.data.second_id or self.data.was_switched):
             # Send the new host a deleted spec: only its confirmation revokes the allocation's keys, and a restored
             # database cannot know whether the host ever got them.
-            spec = self._as_stopped_copy(
-                handover.housed(self.instance.entry, like=await self.reserved(transaction)), "new"
-            )
+            spec = await self._copy_for_target(transaction, self.instance)
             spec.state = messages.INSTANCE_STATE_DELETED
             await write(self.context, transaction, self.workflow, spec, node_id=self.workflow.node_ids[1], before=None)
             await pool_moves.delete_own_disks(transaction, spec, self.data)
@@ -636,11 +639,11 @@ class Move:
     def _final_state(self) -> messages.InstanceState.ValueType:
         return _RUNNING if self.data.runs and not self.workflow.stays_stopped else _STOPPED
 
-    async def _side(self, transaction: Transaction, row: Instance | None, *, is_target: bool) -> Side:
+    async def _host_facts(self, transaction: Transaction, row: Instance | None, *, is_target: bool) -> Side:
         """Return the facts about the source or the target host. `row` is the instance that has its allocation."""
         data = self.data
-        old, new = self.workflow.node_ids
-        node_id, pool = (new, data.target_pool) if is_target else (old, data.source_pool)
+        source_id, target_id = self.workflow.node_ids
+        node_id, pool = (target_id, data.target_pool) if is_target else (source_id, data.source_pool)
         host = next(iter(await capacity.hosts(transaction, node_ids=[node_id])), None)
         away_since_ms = None if host is None else host.away_since_ms
         is_fenced = await pool_moves.is_fenced(transaction, pool=pool, node_id=node_id)
@@ -726,12 +729,16 @@ class Move:
             spec.ports.extend(there.ports)
         await relocation.adapt_spec_to_new_host(transaction, spec, machine_uuid, node_id=node_id)
         await image_urls.refresh_urls(transaction, spec, None)
-        left = self._as_stopped_copy(instance.entry, suffix)
+        left_behind = self._as_stopped_copy(instance.entry, suffix)
         if self.second is not None:
             await instances.remove(transaction, [self.second.instance_id])
         await write(self.context, transaction, self.workflow, spec, node_id=node_id, before=instance)
-        await write(self.context, transaction, self.workflow, left, node_id=instance.node_id, before=instance)
-        return left.instance_id
+        await write(self.context, transaction, self.workflow, left_behind, node_id=instance.node_id, before=instance)
+        return left_behind.instance_id
+
+    async def _copy_for_target(self, transaction: Transaction, instance: Instance) -> messages.InstanceSpec:
+        """Return the spec of a stopped copy, `NAME-new`, on the allocation that is reserved on the target host."""
+        return self._as_stopped_copy(handover.housed(instance.entry, like=await self.reserved(transaction)), "new")
 
     def _as_stopped_copy(self, spec: messages.InstanceSpec, suffix: str) -> messages.InstanceSpec:
         """Return the spec of a stopped copy, `NAME-SUFFIX`, that holds this spec's allocation under a new id."""
@@ -773,8 +780,10 @@ async def _is_outdated(queries: Queries, node_id: str, row: Instance | None) -> 
     # `unreported_after_ms` is the time of the host's last report before a restore, until a later one is fully stored.
     if host is None or host.unreported_after_ms is None:
         return False
-    if host.statement is None or not host.statement.room.runtimes or host.reported_at_ms <= host.unreported_after_ms:
+    has_reported_since_restore = host.reported_at_ms > host.unreported_after_ms
+    if host.statement is None or not host.statement.room.runtimes or not has_reported_since_restore:
         return True
+    # The host has reported, but the row is still behind if the host has a newer spec of this allocation.
     return row is not None and any(
         status.allocation_id == row.entry.allocation_id and status.changed_at_ms > row.entry.changed_at_ms
         for status in host.statement.instances

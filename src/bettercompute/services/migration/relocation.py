@@ -95,14 +95,15 @@ async def choose(queries: Queries, entry: messages.InstanceSpec, needed: Demand)
 
 
 async def _best_of(queries: Queries, spec: messages.InstanceSpec, outcome: placement.Outcome) -> str:
+    """Return the first host that placement has found and that can also take this spec, or refuse."""
     refusal = outcome.refusal()
     for fit in outcome.fits:
         # An old bcd can neither receive existing disks (`made`) nor restore a backup (`authorization_ref`).
         if (spec.made or spec.image.authorization_ref) and await is_old(queries, fit.node_id):
             refusal = too_old(fit.node_id)
             continue
-        # A host's weight is the size in bytes of all its instances' specs.
-        if await instances.weight_of_host(queries, fit.node_id) + spec.ByteSize() <= sections.HOST_BYTES_MAX:
+        host_specs_bytes = await instances.weight_of_host(queries, fit.node_id)
+        if host_specs_bytes + spec.ByteSize() <= sections.HOST_BYTES_MAX:
             return fit.node_id
         refusal = refuse(Reason.NO_ROOM, f"the spec of node {fit.node_id} holds no more instances: enable another host")
     if not outcome.fits and not outcome.against:  # `against` has the rejected hosts
@@ -170,6 +171,7 @@ async def take_room(
     transaction: Transaction, entry: messages.InstanceSpec, needed: Demand, *, node_id: str, allocation_id: str
 ) -> messages.InstanceSpec:
     """Insert an allocation on a host whose lock is held, and return the spec for that host."""
+    # The host was chosen without a lock, so a concurrent request may have placed a member of the same group there.
     if await room.refresh_demand_if_group_changed(transaction, needed, node_id):
         raise stale_read(f"the host chosen for {entry.name} has just got a member of its spread group")
     placed = await room.place(transaction, replace(needed, node_id=node_id), allocation_id=allocation_id)
@@ -200,7 +202,8 @@ async def adapt_spec_to_new_host(
 
 async def free_name(queries: Queries, entry: messages.InstanceSpec, suffix: str) -> str:
     """Return `NAME-SUFFIX`, with a number if the owner has an instance of that name."""
-    name, numbers = handover.suffixed(entry.name, suffix), count(2)
+    name = handover.suffixed(entry.name, suffix)
+    numbers = count(2)
     while await instances.named(queries, name, owner=entry.owner):
         name = handover.suffixed(entry.name, f"{suffix}-{next(numbers)}")
     return name

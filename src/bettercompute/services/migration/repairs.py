@@ -100,10 +100,7 @@ async def plan(
     is_offline = instance.host_away_since_ms is not None or instance.given_up
     # Any host can report any instance. So adopt another host's copy only if the recorded host is offline, or agrees
     # that it no longer has the instance.
-    is_missing = is_offline or instance.state in (State.LOST, State.DELETED) or instance.reason == MOVED_AWAY
-    if pool_disks.is_pooled(spec):
-        # The recorded host has lost a pooled instance when its keys to the disks are gone.
-        is_missing = not await pool_moves.has_keys(transaction, spec.allocation_id)
+    is_missing = await _is_missing_from_host(transaction, instance, is_offline=is_offline)
     reported = await _reported_spec(transaction, instance, destination.node_id) if is_missing and not image else None
     if reported is not None and destination.node_id is not None and instance.state is not State.DELETING:
         return await _plan_adoption(transaction, instance, reported, node_id=destination.node_id, old_name=old_name)
@@ -113,7 +110,7 @@ async def plan(
     repaired = _reinstalled(spec, system, now_ms=await controller_runs.now_ms(transaction))
     if source is None:
         await image_urls.refresh_urls(transaction, repaired, None)
-    # A host that was reinstalled may take the instance again.
+    # A connected host that has lost the disks, as after a reinstall of its system, may take the instance again.
     avoid = [instance.node_id] if is_offline else []
     old_guest_may_run = is_offline and not host_is_off
     keeps_address = not old_guest_may_run and not network
@@ -263,16 +260,25 @@ async def carry_out(
     )
 
 
+async def _is_missing_from_host(transaction: Transaction, instance: Instance, *, is_offline: bool) -> bool:
+    """Return whether the recorded host is offline or lacks the instance. For a pooled one, only its keys decide."""
+    if pool_disks.is_pooled(instance.entry):
+        return not await pool_moves.has_keys(transaction, instance.entry.allocation_id)
+    return is_offline or instance.state in (State.LOST, State.DELETED) or instance.reason == MOVED_AWAY
+
+
 async def _plan_adoption(
     transaction: Transaction, instance: Instance, found: messages.InstanceSpec, *, node_id: str, old_name: str
 ) -> Plan:
     """Plan to adopt the copy that a host reports, after a migration or recovery that the database has forgotten."""
-    spec, is_pooled = instance.entry, pool_disks.is_pooled(instance.entry)
+    spec = instance.entry
+    leaves_no_old_disks = instance.state is State.DELETED or pool_disks.is_pooled(spec) or instance.awaits_host
     warning = (
         f"its disks on {instance.node_id}: it gets those that {node_id} says it has, and that host "
         "gets its user data and password. That is right only if you had migrated or recovered it there"
     )
-    keeps_address, leases = found.networks == spec.networks, floating.public_leases(found)
+    keeps_address = found.networks == spec.networks
+    leases = floating.public_leases(found)
     lost_ptr_names, ptr_warnings = (
         ([], []) if keeps_address else await recovered_ptr_names.predict_losses_and_warnings(transaction, spec, leases)
     )
@@ -283,14 +289,15 @@ async def _plan_adoption(
         keeps_address=keeps_address,
         loses=[warning, *spec_losses.list_removed_items(spec, found), *lost_ptr_names],
         warnings=ptr_warnings,
-        old_name="" if instance.state is State.DELETED or is_pooled or instance.awaits_host else old_name,
+        old_name="" if leaves_no_old_disks else old_name,
         has_new_cloud_init_id=not keeps_address,
     )
 
 
 def _check_needs_recovery(instance: Instance, *, is_offline: bool) -> None:
     """Refuse an instance that is deleted, or whose data can be reached in another way."""
-    spec, name, is_pooled = instance.entry, instance.entry.name, pool_disks.is_pooled(instance.entry)
+    spec, name = instance.entry, instance.entry.name
+    is_pooled = pool_disks.is_pooled(spec)
     if instance.state in (State.DELETING, State.DELETED):
         problem = f"instance {name} was deleted"
         raise conflict(Code.WRONG_STATE, problem, "create another, with one of its backups as --image")
@@ -366,7 +373,7 @@ async def _demand(
     needed = await room.demand_with_image_size(transaction, needed, repaired.image)
     # If no host has free ports, the instance is recovered without them.
     if has_ports and not (await room.preview(transaction, needed)).fits:
-        # Each condition is a rejection reason and the hosts that pass it. Drop the one for free ports.
+        # `only` has pairs of a rejection reason and the hosts that it spares. Drop the pair for free ports.
         needed = replace(needed, only=tuple(condition for condition in needed.only if condition[0] != NO_PORTS))
     return needed
 
@@ -389,13 +396,14 @@ async def _find_source_image(
 ) -> Image | None:
     """Return the named image, or else the newest sound backup. None: the image that the instance was made from."""
     spec = instance.entry
+    # The token's scope limits only an image that the caller has named, not the instance's own backups.
     labels = () if name is None else destination.scope
     if name is None and (backups := await stored_images.backups(transaction, instance.instance_id)):
-        newest = await _best_backup(transaction, backups)
-        name = newest.name
+        backup = await _best_backup(transaction, backups)
+        name = backup.name
         # Let the operator choose: the rebuild may have been meant to wipe the disk, but this backup may be the only
         # copy of the volumes.
-        if newest.created_at_ms < changes.rebuilt_at_ms(spec) and newest.sha256 != spec.image.sha256:
+        if backup.created_at_ms < changes.rebuilt_at_ms(spec) and backup.sha256 != spec.image.sha256:
             raise conflict(
                 Code.IMAGE_UNUSABLE,
                 f"instance {spec.name} was rebuilt from {spec.image.name} after its newest backup, which would "
@@ -422,13 +430,11 @@ def _reinstalled(spec: messages.InstanceSpec, system: System, *, now_ms: int) ->
     """
     source = system.source
     remade = handover.later(spec, now_ms=now_ms, state=spec.state)
-    # Lift the protection for the reinstall, because the old disks are kept. Set the password again below, because the
-    # backup may be older than its last change.
-    remade.protected = False
+    remade.protected = False  # the reinstall would refuse a protected instance, although its old disks are kept
     drafts.reinstall(remade, State.STOPPED, system)
     remade.protected = spec.protected
     if source is not None and source.backup_of and not spec.HasField("rescue_image"):
-        remade.password_ref = spec.password_ref
+        remade.password_ref = spec.password_ref  # the backup may be older than the last change of the password
     handover.make_from(remade, {})  # the new host creates every disk; no volume has an image yet
     licences.reset_to_image_licences(remade)
     if source is not None:

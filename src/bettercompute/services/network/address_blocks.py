@@ -48,7 +48,7 @@ __all__: list[str] = []
 
 _CONTROLLER: Final = "the instances controller"
 # A detector calls again within seconds when it has the attack's details. That is the same request.
-_SAME_END_MS: Final = 60_000
+_SAME_END_TOLERANCE_MS: Final = 60_000
 # These limit how many addresses a stolen detector token can block, and for how long after its revocation.
 _DETECTOR_BLOCKS_MAX: Final = 32
 _DETECTOR_HOURS_MAX: Final = 24
@@ -81,23 +81,23 @@ class BlockStatus:
 
 
 async def block(
-    asker: Asker, transaction: Transaction, text: str, *, duration_ms: int | None, is_detector: bool = False
+    caller: Asker, transaction: Transaction, text: str, *, duration_ms: int | None, is_detector: bool = False
 ) -> Lease:
     """Block an address, with the caller's reason. An existing block that lasts longer keeps its reason and end."""
     prefix = await _public_lease(transaction, text)
     if is_detector:
-        await _check_detector(transaction, asker.name, prefix, duration_ms=duration_ms)
+        await _check_detector(transaction, caller.name, prefix, duration_ms=duration_ms)
     now_ms = await stored.lock(transaction, prefix)
     present = (await stored.get(transaction, [prefix])).get(prefix)
     wanted = Block(
         prefix=prefix,
-        reason=asker.why,
-        blocked_by=_join_caller_names(present, asker.name, now_ms=now_ms),
+        reason=caller.why,
+        blocked_by=_join_caller_names(present, caller.name, now_ms=now_ms),
         since_ms=now_ms if present is None else present.since_ms,
         changed_at_ms=now_ms if present is None else max(now_ms, present.changed_at_ms + 1),
         until_ms=None if duration_ms is None else now_ms + duration_ms,
     )
-    is_shared = wanted.blocked_by != asker.name
+    is_shared = wanted.blocked_by != caller.name
     if is_detector and present is not None and is_shared:  # a detector must not overwrite another caller's reason
         wanted = replace(wanted, reason=present.reason)
     if present is not None and not _replaces(wanted, present, now_ms=now_ms):
@@ -107,8 +107,8 @@ async def block(
             return prefix
         wanted = replace(wanted, reason=present.reason, until_ms=present.until_ms)
     await stored.put(transaction, wanted)
-    await _propagate(asker, transaction, prefix)
-    await _record(asker, transaction, wanted, "block")
+    await _propagate(caller, transaction, prefix)
+    await _record(caller, transaction, wanted, "block")
     return prefix
 
 
@@ -144,12 +144,13 @@ def _replaces(wanted: Block, present: Block, *, now_ms: int) -> bool:
     A shorter block never does: a detector's block of an hour must not cut short one from the abuse desk.
     """
     end_ms, present_end_ms = _end_ms(wanted), _end_ms(present)
-    if (wanted.reason, wanted.blocked_by) == (present.reason, present.blocked_by) and present_end_ms > now_ms:
-        return end_ms > present_end_ms + _SAME_END_MS
+    is_repeat = (wanted.reason, wanted.blocked_by) == (present.reason, present.blocked_by)
+    if is_repeat and present_end_ms > now_ms:
+        return end_ms > present_end_ms + _SAME_END_TOLERANCE_MS
     return end_ms >= present_end_ms
 
 
-async def unblock(asker: Asker, transaction: Transaction, text: str, *, only_own: bool = False) -> Lease:
+async def unblock(caller: Asker, transaction: Transaction, text: str, *, only_own: bool = False) -> Lease:
     """Lift an address's block, if it has one.
 
     With `only_own`, a block that another caller has also requested stays. If a recovery has copied the caller's block
@@ -160,8 +161,9 @@ async def unblock(asker: Asker, transaction: Transaction, text: str, *, only_own
     for lease in sorted([prefix, *copies], key=str):
         await stored.lock(transaction, lease)
     for present in (await stored.get(transaction, [prefix, *copies])).values():
-        if prefix in (present.prefix, present.origin) and (present.blocked_by == asker.name or not only_own):
-            await _lift(asker, transaction, present)
+        is_block_or_copy = prefix in (present.prefix, present.origin)  # a copy may have changed before it was locked
+        if is_block_or_copy and (present.blocked_by == caller.name or not only_own):
+            await _lift(caller, transaction, present)
     return prefix
 
 
@@ -180,7 +182,7 @@ async def find(queries: Queries, text: str) -> Lease:
 
     Look at the existing blocks first, because a block remains after its address's range was removed from the network.
     """
-    around = addresses.leases_around(text)
+    around = addresses.leases_around(text)  # the leases of any size that could contain the address
     known = [
         *await stored.get(queries, around),
         *(use.prefix for use in await stored.list_affected_allocations(queries, around)),
@@ -216,31 +218,28 @@ async def check_not_evaded(queries: Queries, entry: messages.InstanceSpec, prefi
 
 async def list_block_statuses(queries: Queries, prefixes: Sequence[Lease]) -> list[BlockStatus]:
     """Return the block status of each address."""
-    blocked, floating = await stored.get(queries, prefixes), await floating_addresses.get(queries, prefixes)
+    blocked = await stored.get(queries, prefixes)
+    floating = await floating_addresses.get(queries, prefixes)
     allocations = await stored.list_affected_allocations(queries, prefixes)
     by_id = {instance.instance_id: instance for instance in await _instances(queries, allocations)}
     announcers = await block_announcers.plan_announcers(queries, prefixes)
     hosts = await _Hosts.of(queries, by_id.values())
     result = []
     for prefix in prefixes:
-        is_carrier = {
-            use.instance_id: use.is_carrier for use in allocations if use.prefix == prefix and use.instance_id
-        }
-        living = [
-            instance
-            for instance_id in is_carrier
-            if (instance := by_id.get(instance_id)) and instance.state not in _GONE
-        ]
+        uses = {use.instance_id: use for use in allocations if use.prefix == prefix and use.instance_id}
+        affected = [by_id[instance_id] for instance_id in uses if instance_id in by_id]
+        living = [instance for instance in affected if instance.state not in _GONE]
         holder = _holder(living, prefix)
         not_lost = [instance for instance in living if not instance.given_up]
+        has_active_holder = holder in not_lost
         if prefix in blocked:
             # Traffic goes to the holder's host. Any other carrier's host only announces the null route too.
-            stage, message = _stage_of_block(hosts, [holder] if holder in not_lost else not_lost, prefix)
+            stage, message = _stage_of_block(hosts, [holder] if has_active_holder else not_lost, prefix)
         else:
-            carriers = [instance for instance in not_lost if is_carrier[instance.instance_id]]
+            carriers = [instance for instance in not_lost if uses[instance.instance_id].is_carrier]
             stage, message = _stage_of_unblock(hosts, carriers, prefix)
         # The holder's host must also drop what the guest sends, which no announcer can do for it.
-        if prefix not in blocked or holder not in not_lost:
+        if prefix not in blocked or not has_active_holder:
             stage, message = _with_announcers(stage, message, announcers.get(prefix, ()))
         elif stage is Stage.BLOCKING and any(announcer.confirmed for announcer in announcers.get(prefix, ())):
             message += ", but the null route is announced"
@@ -301,7 +300,7 @@ def _stage_of_block(hosts: _Hosts, carriers: Sequence[Instance | None], prefix: 
                 "" if carrier.host_away_since_ms is None else f"{carrier.node_id} has gone offline since",
             )
         else:
-            verdict = (Stage.BLOCKING, _unconfirmed(carrier))
+            verdict = (Stage.BLOCKING, _why_unconfirmed(carrier))
     return verdict
 
 
@@ -310,7 +309,7 @@ def _stage_of_unblock(hosts: _Hosts, carriers: Sequence[Instance], prefix: Lease
         if not hosts.has_dropped(carrier, prefix):
             if carrier.entry.HasField("move"):
                 return Stage.UNBLOCKING, "it is lifted when the live migration has ended"
-            return Stage.UNBLOCKING, _unconfirmed(carrier)
+            return Stage.UNBLOCKING, _why_unconfirmed(carrier)
     return Stage.UNBLOCKED, ""
 
 
@@ -326,7 +325,7 @@ def _with_announcers(stage: Stage, message: str, announcers: Sequence[Announcer]
     return stage, message
 
 
-def _unconfirmed(instance: Instance) -> str:
+def _why_unconfirmed(instance: Instance) -> str:
     return f"{instance.node_id} {'has not confirmed it' if instance.host_away_since_ms is None else 'is offline'}"
 
 
@@ -404,7 +403,8 @@ async def _propagate(caller: Asker, transaction: Transaction, prefix: Lease) -> 
 
 def _is_stale(instance: Instance, prefix: Lease, present: Block | None) -> bool:
     """Return whether an instance's spec disagrees with the address's block `present`, and may be changed now."""
-    spec, carried = instance.entry, blocks.enforced_blocks(instance.entry).get(prefix)
+    spec = instance.entry
+    carried = blocks.enforced_blocks(spec).get(prefix)
     if instance.state in (*_GONE, State.IMPORTING):
         return False
     # A block's `message` is its protobuf form, as specs contain it.

@@ -33,7 +33,7 @@ __all__: list[str] = []
 
 
 async def change(
-    asker: Asker,
+    caller: Asker,
     transaction: Transaction,
     instance: Instance,
     *,
@@ -48,12 +48,12 @@ async def change(
     If `network` is not its current one, all its addresses change. With `retire`, its former public IPv4 address is
     removed from the network, so that no other instance gets it.
     """
-    if asker.is_customer:  # otherwise a spammer could cycle through all addresses of the pool
+    if caller.is_customer:  # otherwise a spammer could cycle through all addresses of the pool
         raise rights.provider_only_error(["addresses"])
     if not (addresses or next_versions or network):
         raise refuse(Reason.BAD_REQUEST, "nothing to change", fix="give `addresses`, `next_versions` or `network`")
-    # `asker.labels` are the labels to which the token is limited.
-    if retire and (not asker.is_admin or asker.labels):
+    # `caller.labels` are the labels to which the token is limited.
+    if retire and (not caller.is_admin or caller.labels):
         problem = "--retire changes a network, which takes an admin's token without labels"
         raise refuse(Reason.ACCESS_DENIED, problem, fix="leave it out, or ask an admin")
 
@@ -61,29 +61,31 @@ async def change(
         changes.check_usable(spec, locked.state)
         if retire:
             await pools.lock_all(transaction)
-        former_nic, former_leases = locked.entry.networks[0], floating.first_leases(locked.entry)
+        former_nic = locked.entry.networks[0]
+        former_leases = floating.first_leases(locked.entry)
         default_network = None if addresses else former_nic.name  # named addresses imply their network
         name, chosen = await networks.find_network_and_leases(transaction, addresses, name=network or default_network)
         await _check_next_versions(transaction, name, next_versions, chosen=chosen)
         is_same_network = name == former_nic.name
         kept = [lease for lease in former_leases if lease.version not in next_versions] if is_same_network else []
         chosen = [lease for lease in chosen if lease not in kept]
-        if kept == former_leases and not next_versions and not chosen:
+        if kept == former_leases and not next_versions and not chosen:  # it already has what was requested
             return
 
         await _check_host(transaction, locked, name, chosen)
         # This restarts a running guest, or refuses without `restart`.
         changes.change_cards(spec, locked.state, may_restart=restart, change="takes another address")
         await networks.replace_nic_addresses(transaction, spec, name, chosen=chosen, kept=kept, node_id=locked.node_id)
+        # Make cloud-init configure the network again, but keep its instance id, which derives from the first addresses.
         spec.addresses_changed_at_ms = spec.changed_at_ms
         spec.original_addresses[:] = locked.entry.original_addresses or former_nic.addresses
         check_rest_fits(spec, await nameservers_of(transaction, locked.node_id))
         await private_networks.set_spec_nameservers(transaction, spec)
         if retire and not former_nic.nat:
-            await _retire_former_ipv4(asker, transaction, spec, former=former_leases)
+            await _retire_former_ipv4(caller, transaction, spec, former=former_leases)
 
     # The audit log gets `verb`. The checks that may block a change treat this one like `set`.
-    return await editing.change(asker, transaction, instance, edit, verb="change-address", counts_as="set")
+    return await editing.change(caller, transaction, instance, edit, verb="change-address", counts_as="set")
 
 
 async def _check_next_versions(
@@ -145,12 +147,13 @@ def check_network_fits(spec: messages.InstanceSpec, host_nameservers: Sequence[s
                 f"would have no IPv{prefix.version} address to which its floating address {address.name} is routed"
             )
             raise _floating_address_error(spec, address, problem)
-    first_nic = messages.InstanceSpec(name=name, networks=spec.networks)
+    # Compare each private NIC only with the public side, or it would overlap with itself.
+    without_private_nics = messages.InstanceSpec(name=name, networks=spec.networks)
     for nic in spec.private_cards:
         try:
             subnet = IPv4Interface(nic.address).network
-            private_cards.check_apart(first_nic, subnet, name=nic.name)
-            private_cards.check_nameservers(first_nic, subnet, name=nic.name, of_host=host_nameservers)
+            private_cards.check_apart(without_private_nics, subnet, name=nic.name)
+            private_cards.check_nameservers(without_private_nics, subnet, name=nic.name, of_host=host_nameservers)
         except Refused:
             fix = f"choose another network, or first run `better-compute instances set {name} --leave {nic.name}`"
             problem = f"the private network {nic.name} contains the new address or name server of instance {name}"

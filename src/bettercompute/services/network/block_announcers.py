@@ -30,7 +30,7 @@ from bettercompute.vms.network.addresses import Lease
 
 __all__: list[str] = []
 
-_ANNOUNCERS: Final = 2
+_ANNOUNCERS_PER_BLOCK: Final = 2
 _CAPABLE: Final = selectors.parse(capabilities.LABEL_PREFIX + capabilities.HOST_NULL_ROUTES)
 
 
@@ -87,8 +87,9 @@ async def record_reported_routes(
             await address_blocks.put(transaction, Block.reported(route, node_id=node_id))
         await stored.put(transaction, node_id, unknown)
         assigned |= unknown
-    # A daemon that is still starting reports no capacity, and says nothing about its routes.
-    if assigned and (report is None or report.HasField("room")):
+    # A daemon that is still starting reports no capacity (`room`), and says nothing about its routes.
+    is_starting = report is not None and not report.HasField("room")
+    if assigned and not is_starting:
         await stored.confirm(transaction, node_id, reported)
     return [route for route in assigned.values() if route is not None]
 
@@ -100,17 +101,17 @@ async def _plan(
     blocked = await address_blocks.get(queries, network_by_prefix)
     all_networks = await networks.page(queries) if blocked else []
     by_name = {network.name: network for network in all_networks}
-    # By selector and `only_present`: the eligible hosts, each with the number of routes that it announces.
+    # By selector and `only_announcers`: the eligible hosts, each with the number of routes that it announces.
     cache: dict[tuple[str, bool], dict[str, int]] = {}
     # The number of routes of each host, including the ones that this plan adds.
     loads: dict[str, int] = {}
 
-    async def candidates(queries: Queries, selector: str, *, only_present: bool) -> Collection[str]:
-        """Return the eligible hosts. With `only_present`, look only among the current announcers."""
-        if (key := (selector, only_present)) not in cache:
+    async def eligible_hosts(selector: str, *, only_announcers: bool) -> Collection[str]:
+        """Return the hosts that can announce a network's routes, and enter them in `loads`."""
+        if (key := (selector, only_announcers)) not in cache:
             needed = [*_CAPABLE, *(selectors.parse(selector) if selector else ())]
             among = None
-            if only_present:
+            if only_announcers:
                 among = list({announcer.node_id for announcers in present.values() for announcer in announcers})
             cache[key] = await stored.candidates(queries, needed, among=among)
             for node_id, load in cache[key].items():
@@ -119,17 +120,17 @@ async def _plan(
 
     plan = {}
     for prefix, leased_from in network_by_prefix.items():
-        if prefix not in blocked:
+        if prefix not in blocked:  # every announcer withdraws the route
             plan[prefix] = [replace(announcer, block=None) for announcer in present[prefix]]
             continue
         # A retired address is in no range any more, so it falls back to the network that it was leased from.
         network = next((network for network in all_networks if network.contains(prefix)), by_name.get(leased_from))
         selector = "" if network is None else network.selector
-        hosts = await candidates(queries, selector, only_present=True)
+        hosts = await eligible_hosts(selector, only_announcers=True)
         # Blocks can last for months, so the whole fleet is searched only while one lacks an announcer.
         healthy_count = sum(announcer.block is not None and announcer.node_id in hosts for announcer in present[prefix])
-        if healthy_count < _ANNOUNCERS:
-            hosts = await candidates(queries, selector, only_present=False)
+        if healthy_count < _ANNOUNCERS_PER_BLOCK:
+            hosts = await eligible_hosts(selector, only_announcers=False)
         plan[prefix] = _choose(blocked[prefix], present[prefix], hosts, loads)
     return plan
 
@@ -140,16 +141,18 @@ def _choose(
     """Return the announcers of a block, and add the new ones to `loads`."""
     active = {announcer.node_id: announcer for announcer in present if announcer.block is not None}
     healthy = [node_id for node_id in active if node_id in candidates]
-    confirmed = [node_id for node_id in healthy if active[node_id].confirmed][:_ANNOUNCERS]
+    confirmed = [node_id for node_id in healthy if active[node_id].confirmed][:_ANNOUNCERS_PER_BLOCK]
     # A host withdraws only when its replacements have confirmed, so the announcement has no gap.
-    chosen = set(confirmed if len(confirmed) == _ANNOUNCERS else active)
-    if len(healthy) < _ANNOUNCERS:
+    has_enough_confirmed = len(confirmed) == _ANNOUNCERS_PER_BLOCK
+    chosen = set(confirmed if has_enough_confirmed else active)
+    if len(healthy) < _ANNOUNCERS_PER_BLOCK:
         least_loaded = sorted(
             (loads[node_id], node_id)
             for node_id in candidates
             if node_id not in active and loads[node_id] < MAX_HOST_NULL_ROUTES
         )
-        for _, node_id in least_loaded[: _ANNOUNCERS - len(healthy)]:
+        missing_count = _ANNOUNCERS_PER_BLOCK - len(healthy)
+        for _, node_id in least_loaded[:missing_count]:
             chosen.add(node_id)
             loads[node_id] += 1
     return [

@@ -39,7 +39,8 @@ async def sync_blocks_with_specs(
 ) -> None:
     """Add blocks to new specs, and record the blocks of adopted ones. Call it before the specs are stored."""
     for item in items:
-        spec, old = item.entry, before.get(item.entry.instance_id)
+        spec = item.entry
+        old = before.get(spec.instance_id)
         previous = messages.InstanceSpec() if old is None else old.entry
         if spec.state == messages.INSTANCE_STATE_DELETED:
             continue
@@ -51,8 +52,9 @@ async def sync_blocks_with_specs(
                 await _block_replacement_addresses(context, transaction, spec, previous, node_id=node_id, by=by)
             found = await address_blocks.get(transaction, {*blocks.public_leases(spec), *blocks.enforced_blocks(spec)})
             blocks.set_blocks(spec, (block.message for block in found.values()))
-        is_same = (spec.allocation_id, spec.blocks) == (previous.allocation_id, previous.blocks)
-        if (spec.blocks or previous.blocks) and not is_same:
+        # Record which blocks each allocation carries, so that lifting one finds every spec that has it.
+        has_changed = (spec.allocation_id, spec.blocks) != (previous.allocation_id, previous.blocks)
+        if (spec.blocks or previous.blocks) and has_changed:
             await address_blocks.record_spec_blocks(transaction, spec.allocation_id, spec.blocks)
 
 
@@ -131,7 +133,8 @@ async def _adopt_reported_blocks(
     was_just_restored = recovery.Topic.CHANGES in await recovery.doubts(transaction)
     if was_just_restored:
         for prefix, block in stored_blocks.items():
-            if prefix not in reported_blocks and block.changed_at_ms < spec.changed_at_ms:
+            was_lifted_after_backup = prefix not in reported_blocks and block.changed_at_ms < spec.changed_at_ms
+            if was_lifted_after_backup:
                 await address_blocks.delete(transaction, prefix)
     else:
         used_on_other_hosts = {

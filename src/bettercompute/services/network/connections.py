@@ -35,7 +35,8 @@ async def demand(
     """Return what a new instance needs with these networks and ports."""
     if join:
         _check_unscoped(asker)
-        wanted = [network for network, _ in await private_networks.wished(queries, join, owner=owner)]
+        networks_and_addresses = await private_networks.wished(queries, join, owner=owner)
+        wanted = [network for network, _ in networks_and_addresses]
         required = _capabilities_to_join(join, wanted)
         needed = replace(
             await private_networks.steer(queries, needed, [network.network_id for network in wanted]),
@@ -65,9 +66,9 @@ def _is_filtered(request: str, network: PrivateNetwork) -> bool:
 
 async def may_have_single_nic(queries: Queries, entry: messages.InstanceSpec, *, node_id: str) -> bool:
     """Return whether a new instance can do without a NIC behind NAT. An imported one keeps its devices."""
-    is_plain = not (entry.HasField("kept_devices") or entry.networks[0].imported)
+    is_imported = entry.HasField("kept_devices") or entry.networks[0].imported
     has_ipv4 = any(lease.version == 4 for lease in floating.first_leases(entry))
-    if not (entry.private_only and is_plain and has_ipv4):
+    if not entry.private_only or is_imported or not has_ipv4:
         return False
     return await room.claims(queries, node_id, capabilities.INSTANCE_SINGLE_NIC)
 
@@ -108,19 +109,7 @@ async def connect(
             capability, missing_requirement = capabilities.INSTANCE_PRIVATE_NETWORKS, "has no private networks"
             await relocation.check_claims(transaction, held, capability, missing_requirement, package="wireguard-tools")
             await private_networks.join(transaction, entry, join, node_id=held.node_id)
-            if any(nic.mtu for nic in entry.private_cards):
-                missing_requirement = f"has only private networks with the MTU {private_cards.MTU}"
-                await relocation.check_claims(transaction, held, capabilities.INSTANCE_PRIVATE_MTU, missing_requirement)
-            if any(nic.other_ranges for nic in entry.private_cards):
-                missing_requirement = "has only private networks with one subnet"
-                await relocation.check_claims(
-                    transaction, held, capabilities.INSTANCE_PRIVATE_ONLY, missing_requirement
-                )
-            if any(nic.filtered for nic in entry.private_cards):
-                missing_requirement = "cannot filter private NICs"
-                await relocation.check_claims(
-                    transaction, held, capabilities.INSTANCE_PRIVATE_FILTER, missing_requirement
-                )
+            await _check_host_supports_nics(transaction, held, entry.private_cards)
         await _update_default_route(transaction, entry, held)
         if _have_nics_changed(held.entry, entry) or held.state in (State.DELETING, State.DELETED):
             # This restarts a running guest. It refuses without `restart`, and refuses a deleted instance.
@@ -136,6 +125,19 @@ async def connect(
             changes.rewire(entry, held.state)  # keeps the power state: the NICs' other settings need no restart
 
     return await editing.change(asker, transaction, instance, edit, verb="set", details=details)
+
+
+async def _check_host_supports_nics(queries: Queries, instance: Instance, nics: Sequence[messages.PrivateCard]) -> None:
+    """Refuse private NICs with a feature that the instance's host lacks."""
+    if any(nic.mtu for nic in nics):  # 0 stands for the default MTU
+        problem = f"has only private networks with the MTU {private_cards.MTU}"
+        await relocation.check_claims(queries, instance, capabilities.INSTANCE_PRIVATE_MTU, problem)
+    if any(nic.other_ranges for nic in nics):
+        problem = "has only private networks with one subnet"
+        await relocation.check_claims(queries, instance, capabilities.INSTANCE_PRIVATE_ONLY, problem)
+    if any(nic.filtered for nic in nics):
+        problem = "cannot filter private NICs"
+        await relocation.check_claims(queries, instance, capabilities.INSTANCE_PRIVATE_FILTER, problem)
 
 
 def _have_nics_changed(before: messages.InstanceSpec, after: messages.InstanceSpec) -> bool:
