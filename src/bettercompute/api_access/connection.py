@@ -119,9 +119,9 @@ class ApiEndpoint:
         from bettercompute.transport import tcp
 
         sock = await tcp.connect(self.host, self.port, proxy=self.proxy)
-        name = plain_host(self.host) if context is not None else None
+        server_name = plain_host(self.host) if context is not None else None
         await asyncio.get_running_loop().create_connection(
-            lambda: protocol, sock=sock, ssl=context, server_hostname=name
+            lambda: protocol, sock=sock, ssl=context, server_hostname=server_name
         )
 
     def _find_proxy(self, environment: Mapping[str, str]) -> Proxy | None:
@@ -187,7 +187,8 @@ def explain_failure(error: Exception, *, address: str) -> BetterComputeError:
     # Check the port too, because the API itself may be configured with the gateway's certificate.
     if certificate and _is_gateway_certificate(certificate) and urlsplit(address).port != API_PORT:
         host = authority_of(urlsplit(address).hostname or "", API_PORT)
-        proxy_hint = f". If an API proxy uses this certificate: {CURE}" if tls_problem and CURE in tls_problem else ""
+        is_ca_unknown = tls_problem is not None and CURE in tls_problem
+        proxy_hint = f". If an API proxy uses this certificate: {CURE}" if is_ca_unknown else ""
         return refuse(
             Reason.INVALID_CONFIG,
             f"{address} is a gateway's port, for nodes: use the API's port, such as http://{host}{proxy_hint}",
@@ -216,8 +217,8 @@ def _probe_certificate(error: Exception, *, address: str) -> bytes | None:
     """
     import http.client
 
-    broken = isinstance(error.__cause__, ssl.SSLError | ConnectionResetError | http.client.HTTPException)
-    if not broken or any(name.lower() in _PROXY_VARIABLES for name in environment()):
+    was_dropped = isinstance(error.__cause__, ssl.SSLError | ConnectionResetError | http.client.HTTPException)
+    if not was_dropped or any(name.lower() in _PROXY_VARIABLES for name in environment()):
         return None
     from bettercompute.transport.tls import probe_context
 

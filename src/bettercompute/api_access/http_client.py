@@ -73,7 +73,7 @@ class HttpClient:
         """The URL's path prefix, for an API behind a reverse proxy."""
         self.headers = headers
         self._timeout_s = timeout_s
-        # A list, because its `pop` is atomic: no two threads get the same connection.
+        # Normally this holds at most one connection. It is a list because `pop` is atomic: no two threads get the same.
         self._idle: list[tuple[RoutedConnection, float]] = []
         """Connections, each with the time until which it may be reused."""
 
@@ -173,7 +173,7 @@ class HttpClient:
 
         if (idle := self._take_idle()) is not None:
             connection, until_s = idle
-            # An idle connection becomes readable only when the server closes it.
+            # An idle connection becomes readable only when the server closes it, so reuse it only if it is not.
             poll = select.poll()
             poll.register(connection.sock, select.POLLIN)
             if time.monotonic() < until_s and not poll.poll(0):
@@ -183,6 +183,7 @@ class HttpClient:
 
 
 def _query_pairs(params: Mapping[str, object]) -> list[tuple[str, object]]:
+    """Return the query's names and values. A list repeats its name, and a boolean becomes `true` or `false`."""
     return [
         (name, str(item).lower() if isinstance(item, bool) else item)
         for name, value in params.items()

@@ -35,7 +35,7 @@ _MISNAMED_KEYS: Final[Mapping[str, str]] = {
     "ca_cert": "ca_file",
     "ssl_cert_file": "ca_file",
 }
-_INSTALLED = Path("/etc/better-compute/config.toml")
+_INSTALLED = Path("/etc/better-compute/config.toml")  # the configuration of a server that is installed system-wide
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +135,10 @@ def _key_of(line: str) -> str:
 
 
 def _read(path: Path) -> tuple[dict[str, str], str]:
-    """Return the file's values, and any problem with its name or its keys."""
+    """Return the file's values, and any problem with its name or its keys, which the caller may ignore.
+
+    Raises `Refused` for a file that cannot be read or parsed.
+    """
     try:
         table = files.parse_toml(files.read(path))
     except FileNotFoundError:

@@ -155,7 +155,8 @@ def of_interval(
 ) -> Iterator[Use]:
     """Yield what a day adds for an interval, in whole seconds. `until_ms` is the day's end, or now."""
     # On the day on which an unconfirmed period is accepted, reach back to the start of that period.
-    from_ms = min([start_ms(day), *(unconfirmed.since_ms for unconfirmed in doubts if unconfirmed.accepted_on == day)])
+    accepted_starts_ms = [unconfirmed.since_ms for unconfirmed in doubts if unconfirmed.accepted_on == day]
+    from_ms = min([start_ms(day), *accepted_starts_ms])
     if interval.until_ms is not None:
         until_ms = min(until_ms, interval.until_ms)
     for first_ms, last_ms in list_confirmed_periods(max(from_ms, interval.since_ms), until_ms, doubts, day=day):
@@ -252,25 +253,29 @@ def book(
         charge_id = charge.charge_id
         before = totals.get(charge_id, Total())
         # `of_booking` yields a booking's total, while all other usage is one day's increment.
-        so_far = used if charge.kind == Kind.BOOKING else before.used + used
-        if so_far == before.used:
+        used_so_far = used if charge.kind == Kind.BOOKING else before.used + used
+        if used_so_far == before.used:
             continue
-        amount = _cost(charge, so_far)
+        amount = _cost(charge, used_so_far)
         # All charges for one plan together cost at most its monthly price. An amount already booked is never reduced.
         monthly = charge.price if charge.per == Per.MONTH else charge.cap
         if same_plan and charge in same_plan and monthly is not None:
             booked_on_others = sum(totals[other].amount for other in same_plan[charge] if other in totals)
             amount = max(min(amount, monthly - booked_on_others), before.amount)
-        after = totals[charge_id] = changed[charge] = Total(so_far, amount)
+        after = Total(used_so_far, amount)
+        totals[charge_id] = changed[charge] = after
         if (charge.kind, charge.item) != (Kind.TRAFFIC, _INCLUDED):
             line_id = hashlib.blake2b(charge_id + day.isoformat().encode(), digest_size=_ID_BYTES).digest()
-            quantity = _quantity(charge.kind, so_far) - _quantity(charge.kind, before.used)
+            quantity = _quantity(charge.kind, used_so_far) - _quantity(charge.kind, before.used)
             lines.append(Line(line_id, day, charge, quantity, after.amount - before.amount))
     return lines, changed
 
 
 def list_same_plan_charge_ids(charge: Charge, history: Iterable[Interval], tariff: Tariff) -> list[bytes]:
-    """Return the ids of the other charges that an instance's owner may have for this plan in this month."""
+    """Return the ids of the other charges that an instance's owner may have for this plan in this month.
+
+    A new version of the plan, or a new name of the instance, starts another charge. The result is `book`'s `same_plan`.
+    """
     others = {
         charge_of(interval, charge.month, tariff.rate(interval.meter, at_ms=interval.since_ms))
         for interval in history

@@ -61,20 +61,22 @@ def find(
     if not terms.plans and terms.customer.startswith(shop_prefixes):
         terms = replace(terms, quotas={**terms.quotas, "disk_bytes": 0})
     customer_plans = [plan for plan in on_sale if plan.name in terms.plans]
-    found = [*_of_extras(terms, prices), *_of_plans(terms, customer_plans, prices)]
+    found = [*_loopholes_in_extras(terms, prices), *_loopholes_in_plans(terms, customer_plans, prices)]
     if terms.quotas["gpus"] != 0:
-        found += _of_bookings(terms, has_plans=bool(customer_plans), sells_gpu_plans=any(plan.gpus for plan in on_sale))
+        found += _loopholes_in_bookings(
+            terms, has_plans=bool(customer_plans), sells_gpu_plans=any(plan.gpus for plan in on_sale)
+        )
     return [Loophole(f"with self-service, {terms.customer} {loophole.problem}", loophole.fix) for loophole in found]
 
 
-def _of_extras(terms: Terms, prices: Mapping[str, int]) -> Iterator[Loophole]:
-    for what, quota_names, price_key in _EXTRAS:
+def _loopholes_in_extras(terms: Terms, prices: Mapping[str, int]) -> Iterator[Loophole]:
+    for resource, quota_names, price_key in _EXTRAS:
         if price_key not in prices and all(terms.quotas[name] is None for name in quota_names):
             fix = f"run {_quota_command(terms, quota_names[0])} or {_price_command(price_key)}"
-            yield Loophole(f"can hold {what} without a quota or a price", fix)
+            yield Loophole(f"can hold {resource} without a quota or a price", fix)
 
 
-def _of_plans(terms: Terms, plans: Sequence[Plan], prices: Mapping[str, int]) -> Iterator[Loophole]:
+def _loopholes_in_plans(terms: Terms, plans: Sequence[Plan], prices: Mapping[str, int]) -> Iterator[Loophole]:
     has_no_quota = all(terms.quotas[name] is None for name in _INSTANCE_QUOTAS)
     unpriced_plans = [plan.name for plan in plans if plan.hourly is None and plan.monthly is None]
     if unpriced_plans and has_no_quota:
@@ -95,7 +97,7 @@ def _of_plans(terms: Terms, plans: Sequence[Plan], prices: Mapping[str, int]) ->
         yield Loophole(problem, f"run {_price_command('backup_gib')}")
 
 
-def _of_bookings(terms: Terms, *, has_plans: bool, sells_gpu_plans: bool) -> Iterator[Loophole]:
+def _loopholes_in_bookings(terms: Terms, *, has_plans: bool, sells_gpu_plans: bool) -> Iterator[Loophole]:
     limits = effective_limits(terms.booking_limits)
     if has_plans and terms.quotas["disk_bytes"] is None:
         problem = "can hold any amount of disk in instances that wait for a booking, which cost nothing"

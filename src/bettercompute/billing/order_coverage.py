@@ -174,8 +174,9 @@ def _is_left_behind(line: Line, transferred: Mapping[tuple[str, str], str]) -> b
     charge = line.charge
     if not may_be_left_behind(line) or (instance_id := transferred.get((charge.owner, charge.reference))) is None:
         return False
+    is_of_another_resource = charge.resource_id != instance_id
     # The transferred instance's own backups are covered only until the transfer, so an uncovered one stays behind too.
-    return charge.resource_id != instance_id or (charge.kind == Kind.BACKUP and not line.covered)
+    return is_of_another_resource or (charge.kind == Kind.BACKUP and not line.covered)
 
 
 def _sells_licences(spec: messages.InstanceSpec) -> bool:
@@ -195,7 +196,7 @@ def _is_always_covered(interval: Interval) -> bool:
 def _covered_size(interval: Interval, cover: OrderCoverage) -> int:
     """Return how much of a meter's size the order includes, apart from backups and from what is always covered."""
     meter = interval.meter
-    if meter.kind == Kind.ADDRESS:
+    if meter.kind == Kind.ADDRESS:  # one that is always covered is yielded separately, and must not count twice
         return 0 if _is_always_covered(interval) else meter.size
     if meter.kind == Kind.LICENCE:
         return meter.size if meter.item in cover.licences else 0
@@ -207,7 +208,7 @@ def _covered_size(interval: Interval, cover: OrderCoverage) -> int:
 
 
 def _included_backups(backups: Sequence[ManualBackup], count: int) -> Iterator[Interval]:
-    """Yield the intervals in which each backup is covered.
+    """Yield the intervals in which each backup is covered, if the order includes `count` backups.
 
     `backups` is sorted oldest first. At any moment, the oldest `count` that are not yet removed are covered.
     A removed backup that is still billed is covered too, and does not count towards `count`. Otherwise replacing an
@@ -228,6 +229,7 @@ def _included_backups(backups: Sequence[ManualBackup], count: int) -> Iterator[I
 
 
 def _counted_until_ms(backup: ManualBackup) -> int:
+    """Return when a backup stops taking one of the order's included places."""
     return min(backup.listed_until_ms, _end_ms(backup.interval))
 
 
@@ -240,6 +242,7 @@ def _resized(interval: Interval, size: int) -> Interval:
 
 
 def _clipped(interval: Interval, since_ms: int, until_ms: int) -> Iterator[Interval]:
+    """Yield the part of an interval that lies within a period, or nothing if that part has no length or no size."""
     since_ms, until_ms = max(interval.since_ms, since_ms), min(_end_ms(interval), until_ms)
     if interval.meter.size and since_ms < until_ms:
         yield interval._replace(since_ms=since_ms, until_ms=until_ms)

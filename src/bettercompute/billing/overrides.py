@@ -35,8 +35,8 @@ def limits_of(entry: messages.InstanceSpec, plan: Plan) -> dict[str, int]:
 
 def deny_out_of(entry: messages.InstanceSpec, plan: Plan) -> list[str]:
     """Return the rules that block outgoing traffic: the provider's, and the plan's rules that are not lifted."""
-    of_plan = [rule for rule in _normalized(plan.deny_out) if rule not in entry.overrides.lifted]
-    return list(dict.fromkeys([*entry.overrides.deny_out, *of_plan]))
+    plan_rules = [rule for rule in _normalized(plan.deny_out) if rule not in entry.overrides.lifted]
+    return list(dict.fromkeys([*entry.overrides.deny_out, *plan_rules]))
 
 
 def backup_plan_of(entry: messages.InstanceSpec, plan: Plan) -> str:
@@ -59,24 +59,24 @@ def infer_overrides(entry: messages.InstanceSpec, plan: Plan | None, *, backup_p
     Release 0.3.0 records no overrides. So a setting that matches neither the recorded overrides nor the plan counts as
     an override too.
     """
-    found = messages.InstanceOverrides.FromString(entry.overrides.SerializeToString())  # a copy
+    inferred = messages.InstanceOverrides.FromString(entry.overrides.SerializeToString())  # a copy
     is_recorded = entry.HasField("overrides")
     if plan is None and is_recorded:
-        return found  # without a plan, settings that are not recorded as overrides are left from a former plan
+        return inferred  # without a plan, settings that are not recorded as overrides are left from a former plan
     plan = plan or Plan(name=NO_PLAN)
     for name, expected in limits_of(entry, plan).items():
         if getattr(entry.limits, name) != expected:
-            setattr(found, name, getattr(entry.limits, name))
+            setattr(inferred, name, getattr(entry.limits, name))
     actual_rules, expected_rules = rules.deny_out_texts(entry.network_policy), deny_out_of(entry, plan)
     # A rule in force is the provider's if it is recorded as such, or if the plan does not explain it.
     recorded_rules = entry.overrides.deny_out
-    found.deny_out[:] = [rule for rule in actual_rules if rule in recorded_rules or rule not in expected_rules]
+    inferred.deny_out[:] = [rule for rule in actual_rules if rule in recorded_rules or rule not in expected_rules]
     # A rule of the plan that should be in force, but is not, must have been lifted.
     missing_rules = set(expected_rules) - set(actual_rules)
-    found.lifted.extend(rule for rule in _normalized(plan.deny_out) if rule in missing_rules)
+    inferred.lifted.extend(rule for rule in _normalized(plan.deny_out) if rule in missing_rules)
     if not is_recorded and backup_plan != plan.backup_plan:
-        found.backup_plan = backup_plan
-    return found
+        inferred.backup_plan = backup_plan
+    return inferred
 
 
 def record_overrides(
@@ -110,9 +110,9 @@ def overrides_stricter_than_plan(overrides: messages.InstanceOverrides, plan: Pl
     """Return the overrides that are stricter than a plan. A clone inherits those, but not the more generous ones."""
     stricter = messages.InstanceOverrides(deny_out=overrides.deny_out)
     for name in LIMITS:
-        value, of_plan = getattr(overrides, name), getattr(plan, name)
-        if value and (value <= of_plan or not of_plan):
-            setattr(stricter, name, value)
+        override, plan_limit = getattr(overrides, name), getattr(plan, name)
+        if override and (override <= plan_limit or not plan_limit):  # 0 is no limit
+            setattr(stricter, name, override)
     return stricter
 
 

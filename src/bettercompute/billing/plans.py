@@ -139,8 +139,9 @@ def check_switch(entry: messages.InstanceSpec, plan: Plan, *, present: Plan | No
     # The provider may have put the instance on another network than its current plan names. That must not prevent an
     # upgrade, so the new plan may name either of the two networks.
     keeps_network = plan.network == entry.networks[0].name or (present is not None and plan.network == present.network)
-    # A private-only instance has no address of any plan's network.
-    if not (keeps_network or (entry.private_only and entry.networks[0].nat)):
+    # A private-only instance has no address of any plan's network, so it can take any plan.
+    has_no_plan_address = entry.private_only and entry.networks[0].nat
+    if not (keeps_network or has_no_plan_address):
         raise _refuse_switch(
             entry, plan, f"its addresses are of the network {entry.networks[0].name}, not {plan.network}"
         )
@@ -149,7 +150,8 @@ def check_switch(entry: messages.InstanceSpec, plan: Plan, *, present: Plan | No
     if plan.pool not in (entry.pool.name, present_plan_pool):
         raise _refuse_switch(entry, plan, "its disks are on another kind of storage")
     # GPUs that come from a booking are not part of the plan.
-    if plan.gpus != (0 if entry.booking_id else len(entry.device_ids)):
+    gpus_from_plan = 0 if entry.booking_id else len(entry.device_ids)
+    if plan.gpus != gpus_from_plan:
         raise _refuse_switch(entry, plan, "an instance keeps its number of GPUs")
     # The plan and the instance must agree on dedicated CPUs. One exception: an instance that has dedicated CPUs
     # although its current plan has shared ones may change to another plan with shared CPUs.
@@ -160,8 +162,8 @@ def check_switch(entry: messages.InstanceSpec, plan: Plan, *, present: Plan | No
 
 def check_sizes_kept(entry: messages.InstanceSpec, asked: Settings) -> None:
     """Refuse other sizes for an instance with a plan, whose price would not follow them."""
-    present = (entry.vcpus, entry.memory_bytes, entry.root_disk_bytes)
-    if entry.plan and any(getattr(asked, name) not in (None, size) for name, size in zip(_SIZES, present, strict=True)):
+    current_sizes = zip(_SIZES, (entry.vcpus, entry.memory_bytes, entry.root_disk_bytes), strict=True)
+    if entry.plan and any(getattr(asked, name) not in (None, size) for name, size in current_sizes):
         problem = f"instance {entry.name} has the plan {entry.plan}, which fixes its size"
         raise conflict(Code.PLAN_MISMATCH, problem, f"give another --plan, or add --plan {NO_PLAN}")
 

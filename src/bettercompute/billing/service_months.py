@@ -133,14 +133,16 @@ class TrafficTermsHistory:
     def _numbered_terms(self) -> Iterator[tuple[int, TrafficTerms]]:
         """Yield all terms with the number of their service.
 
-        A new owner whose first terms have a reset day has got the previous owner's order, because any other transfer
-        begins in the pool. A former owner without that order resumes its own service, so it gains no allowance.
+        A service's number is the index of its first terms. A transfer normally puts the instance into the new owner's
+        pool. So if the terms before and after it both have a reset day, the order went along, and its service goes on.
+        A former owner who gets the instance back without the order resumes its own service, and gains no allowance.
         """
-        numbers: dict[str, int] = {}
+        number_by_owner: dict[str, int] = {}
         for index, term in enumerate(self.terms):
-            if index and term.reset_day and self.terms[index - 1].reset_day:
-                numbers[term.owner] = numbers[self.terms[index - 1].owner]
-            yield numbers.setdefault(term.owner, index), term
+            previous = self.terms[index - 1] if index else None
+            if previous is not None and term.reset_day and previous.reset_day:
+                number_by_owner[term.owner] = number_by_owner[previous.owner]
+            yield number_by_owner.setdefault(term.owner, index), term
 
     def _service_number(self, owner: str, day: date) -> int | None:
         """Return the number of an owner's service on a day, or of its first one. None: the owner has no terms."""
@@ -151,19 +153,23 @@ class TrafficTermsHistory:
         return found
 
     def _service(self, number: int | None, portions: Sequence[DailyTraffic]) -> Service:
-        """Return one service. The byte offsets of its terms leave out what other services sent earlier that day."""
+        """Return the terms, resets and portions of one service.
+
+        `after_bytes` counts all that the instance sent on a day. If the service began at noon, the morning's bytes
+        are not among its portions, so they are subtracted from the `after_bytes` of its terms.
+        """
         own: list[DailyTraffic] = []
         own_days: set[date] = set()
-        earlier_bytes: Counter[date] = Counter()
+        bytes_before_service: Counter[date] = Counter()
         for portion in portions:
             owner, day = portion.interval.owner, portion.day
             if self.has_own_month(owner, day) and self._service_number(owner, day) == number:
                 own.append(portion)
                 own_days.add(day)
             elif day not in own_days:
-                earlier_bytes[day] += portion.sent_bytes
+                bytes_before_service[day] += portion.sent_bytes
         terms = [
-            term._replace(after_bytes=max(term.after_bytes - earlier_bytes[term.day], 0))
+            term._replace(after_bytes=max(term.after_bytes - bytes_before_service[term.day], 0))
             for term_number, term in self._numbered_terms()
             if term_number == number
         ]
@@ -211,7 +217,7 @@ class TrafficTermsHistory:
         """Add one day's portions to `usage`. Changes of terms and resets are placed by the bytes sent before them."""
         term_offsets = [term.after_bytes for term in self.terms if term.day == day]
         reset_offsets = [reset.after_bytes for reset in self.resets if reset.day == day]
-        # A split is marked by None. Drop the markers of the first split, so that each None in the loop is a reset.
+        # `_split_at_offsets` yields None at each offset. Drop those for the terms, so that each None below is a reset.
         split_by_terms = [part for part in _split_at_offsets(portions, term_offsets) if part is not None]
         passed_bytes = 0
         for part in _split_at_offsets(split_by_terms, reset_offsets):
@@ -233,14 +239,14 @@ class TrafficTermsHistory:
         """Yield the overage from the first day of `last_day`'s calendar month through `last_day`."""
         month = last_day.replace(day=1)
         for number in sorted({number for number, term in self._numbered_terms() if term.reset_day}):
-            history, own = self._service(number, portions)
-            if not own:
+            history, service_portions = self._service(number, portions)
+            if not service_portions:
                 continue
             for period in history.periods():
                 if period.first_day > last_day:
                     break
                 if period.resets_on > month:
-                    overage = history.tally(period, own, last_day=last_day).overage
+                    overage = history.tally(period, service_portions, last_day=last_day).overage
                     yield from (portion for portion in overage if portion.day >= month)
 
 

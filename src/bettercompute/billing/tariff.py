@@ -102,8 +102,8 @@ class Tariff:
     def spans(self, meter: Meter, from_ms: int, until_ms: int) -> Iterator[tuple[int, int, Rate]]:
         """Split a period where the price list changes, and yield the start, the end and the rate of each part."""
         while from_ms < until_ms:
-            following = bisect_right(self._starts_ms, from_ms)
-            end_ms = min(until_ms, self._starts_ms[following]) if following < len(self._starts_ms) else until_ms
+            next_list = bisect_right(self._starts_ms, from_ms)
+            end_ms = min(until_ms, self._starts_ms[next_list]) if next_list < len(self._starts_ms) else until_ms
             yield from_ms, end_ms, self.rate(meter, at_ms=from_ms)
             from_ms = end_ms
 
@@ -111,7 +111,7 @@ class Tariff:
         """Return the rate of a meter at a moment."""
         prices = self.prices_at(at_ms)
         if meter.kind == Kind.INSTANCE:
-            return _of_plan(self.plan_of(meter)) if meter.plan_version else _by_size(meter, prices)
+            return _rate_of_plan(self.plan_of(meter)) if meter.plan_version else _rate_by_size(meter, prices)
         if meter.kind == Kind.BACKUP_PLAN:
             plan = self.plan_of(meter)
             return _rate(None if plan is None else plan.backups_monthly, Per.MONTH)
@@ -119,8 +119,9 @@ class Tariff:
             # GPUs that come with a plan are included in the plan's price.
             return UNPRICED if meter.plan_version else _rate(gpu_price(meter.item, prices), Per.HOUR)
         if meter.kind == Kind.MACHINE:
-            of_its_plan = (price for key, price in prices.items() if key.casefold() == MACHINE + meter.item.casefold())
-            return _rate(next(of_its_plan, prices.get(MACHINE + ANY)), Per.MONTH)
+            plan_key = MACHINE + meter.item.casefold()
+            plan_prices = (price for key, price in prices.items() if key.casefold() == plan_key)
+            return _rate(next(plan_prices, prices.get(MACHINE + ANY)), Per.MONTH)
         if meter.kind == Kind.LICENCE:
             return _rate(prices.get(LICENCE + meter.item), Per.MONTH)
         if meter.kind == Kind.TRAFFIC:
@@ -139,13 +140,13 @@ def _rate(price: int | None, per: Per) -> Rate:
     return UNPRICED if price is None else Rate(price, per)
 
 
-def _of_plan(plan: Plan | None) -> Rate:
+def _rate_of_plan(plan: Plan | None) -> Rate:
     if plan is None:
         return UNPRICED
     return _rate(plan.monthly, Per.MONTH) if plan.hourly is None else Rate(plan.hourly, Per.HOUR, plan.monthly)
 
 
-def _by_size(meter: Meter, prices: Mapping[str, int]) -> Rate:
+def _rate_by_size(meter: Meter, prices: Mapping[str, int]) -> Rate:
     # The sum is divided by GIB to turn bytes into GiB, so the vCPUs are multiplied by it first.
     sizes = {"vcpu": meter.vcpus * GIB, "memory_gib": meter.memory_bytes, "disk_gib": meter.disk_bytes}
     parts = [prices[key] * size for key, size in sizes.items() if key in prices]
@@ -158,7 +159,10 @@ def priced_models(prices: Mapping[str, int]) -> list[str]:
 
 
 def gpu_model_name_for_meter(model: str, prices: Mapping[str, int]) -> str:
-    """Return the model name to store in a new GPU meter: `model`, or an alias if that has a more specific price."""
+    """Return the model name to store in a new GPU meter: `model`, or an alias if that has a more specific price.
+
+    An alias is another name of the same model, such as the name that an earlier release gave it. See `gpu_models`.
+    """
     if gpu_models.current_name(model) != model:
         return model  # it was sold under this name by an earlier release
     priced_names = priced_models(prices)
@@ -172,8 +176,8 @@ def gpu_model_name_for_meter(model: str, prices: Mapping[str, int]) -> str:
 
 def gpu_model_name_for_booking(model: str, prices: Mapping[str, int], *, billed: Collection[str]) -> str:
     """Return the model name to store with a booking's GPU. A name that it is `billed` under stays, with its price."""
-    kept = (name for name in gpu_models.names_of(model) if name in billed)
-    return next(kept, None) or gpu_model_name_for_meter(model, prices)
+    billed_names = (name for name in gpu_models.names_of(model) if name in billed)
+    return next(billed_names, None) or gpu_model_name_for_meter(model, prices)
 
 
 def gpu_price(model: str, prices: Mapping[str, int]) -> int | None:

@@ -56,6 +56,14 @@ class Allowance(NamedTuple):
         return self.sent_bytes > 0 and 100 * self.sent_bytes >= percent * self.allowance_bytes
 
 
+class _PlanPeriod(NamedTuple):
+    """A confirmed period in which an instance had one version of a plan."""
+
+    from_ms: int
+    until_ms: int
+    plan: Plan
+
+
 class _Earning(NamedTuple):
     """A period in which one instance earns allowance under one version of a plan."""
 
@@ -101,7 +109,8 @@ def split_bytes_by_interval(
     get traffic free.
     """
     strictest_id_by_owner: dict[str, int] = {}
-    for interval_id in sorted(terms, key=lambda interval_id: _leniency(tariff.plan_of(terms[interval_id].meter))):
+    strictest_first = sorted(terms, key=lambda interval_id: _leniency(tariff.plan_of(terms[interval_id].meter)))
+    for interval_id in strictest_first:
         strictest_id_by_owner.setdefault(terms[interval_id].owner, interval_id)
     owned_ms: Counter[int] = Counter()
     for interval in terms.values():
@@ -171,15 +180,15 @@ class CustomerTrafficMonth:
             return
         charging = [record for record, plan in sent if not plan.throttle_bits_per_second]
         throttling = [record for record, plan in sent if plan.throttle_bits_per_second]
-        beyond_bytes = max(self._counted_bytes(charging, throttling, earnings) - allowance_bytes, 0)
+        overage_bytes = max(self._counted_bytes(charging, throttling, earnings) - allowance_bytes, 0)
         # Attribute the overage to plans that charge first, and only the rest to plans that throttle.
         for group in (charging, throttling):
-            billed_bytes = min(beyond_bytes, sum(sum(record.by_day) for record in group))
-            beyond_bytes -= billed_bytes
+            billed_bytes = min(overage_bytes, sum(sum(record.by_day) for record in group))
+            overage_bytes -= billed_bytes
             for record, share_bytes in _share_by_traffic(billed_bytes, group):
-                beyond = record.interval._replace(meter=Meter(Kind.TRAFFIC, POOL))
-                rate = self.tariff.rate(beyond.meter, at_ms=record.priced_at_ms)
-                yield charges.charge_of(beyond, self.month, rate), share_bytes
+                overage_interval = record.interval._replace(meter=Meter(Kind.TRAFFIC, POOL))
+                rate = self.tariff.rate(overage_interval.meter, at_ms=record.priced_at_ms)
+                yield charges.charge_of(overage_interval, self.month, rate), share_bytes
 
     def _counted_bytes(
         self, charging: Sequence[SentTraffic], throttling: Sequence[SentTraffic], earnings: Sequence[_Earning]
@@ -230,22 +239,21 @@ class CustomerTrafficMonth:
     def _earnings(self, *, until_ms: int | None = None) -> Iterator[_Earning]:
         start_ms, end_ms = charges.start_ms(self.month), charges.start_ms(charges.month_after(self.month))
         until_ms = end_ms if until_ms is None else min(until_ms, end_ms)
-        # By instance id and plan name: the start, the end and the plan version of each period.
-        times: defaultdict[tuple[str, str], list[tuple[int, int, Plan]]] = defaultdict(list)
+        periods_by_instance_and_plan: defaultdict[tuple[str, str], list[_PlanPeriod]] = defaultdict(list)
         for interval in self.held:
             if plan := pooled_plan(self.tariff, interval):
                 last_ms = until_ms if interval.until_ms is None else min(interval.until_ms, until_ms)
                 # The + 1 keeps an interval that begins exactly at `last_ms`. It has earned nothing yet, but it still
                 # has an `if_kept_bytes`.
-                for first_ms, stop_ms in self._confirmed_periods(
-                    interval, max(interval.since_ms, start_ms), last_ms + 1
-                ):
-                    whole_seconds = first_ms // 1000 * 1000, min(stop_ms, last_ms) // 1000 * 1000
-                    times[interval.resource_id, plan.name].append((*whole_seconds, plan))
-        for periods in times.values():
+                confirmed = self._confirmed_periods(interval, max(interval.since_ms, start_ms), last_ms + 1)
+                for first_ms, stop_ms in confirmed:
+                    in_whole_seconds = _PlanPeriod(first_ms // 1000 * 1000, min(stop_ms, last_ms) // 1000 * 1000, plan)
+                    periods_by_instance_and_plan[interval.resource_id, plan.name].append(in_whole_seconds)
+        for periods in periods_by_instance_and_plan.values():
             yield from _earn(periods, end_ms=end_ms, month_ms=end_ms - start_ms)
         if self.bought_bytes:
-            yield _Earning(start_ms, end_ms, 0, self.bought_bytes, self.bought_bytes)
+            bought = self.bought_bytes
+            yield _Earning(start_ms, end_ms, before_bytes=0, after_bytes=bought, if_kept_bytes=bought)
 
 
 def _share_by_traffic(total_bytes: int, records: Sequence[SentTraffic]) -> Iterator[tuple[SentTraffic, int]]:
@@ -261,16 +269,13 @@ def _share_by_traffic(total_bytes: int, records: Sequence[SentTraffic]) -> Itera
         yield record, share_bytes
 
 
-def _earn(times: Sequence[tuple[int, int, Plan]], *, end_ms: int, month_ms: int) -> Iterator[_Earning]:
-    """Yield what one instance earns under the versions of one plan. Together they earn at most one month's share.
-
-    `times` has the start, the end and the plan version of each period.
-    """
+def _earn(periods: Sequence[_PlanPeriod], *, end_ms: int, month_ms: int) -> Iterator[_Earning]:
+    """Yield what one instance earns under the versions of one plan. Together they earn at most one month's share."""
     # Divide a month's share into this many units, so that each millisecond earns a whole number under every plan.
-    month_units = math.lcm(*(_ms_until_month_is_paid(plan, month_ms) for _, _, plan in times))
+    month_units = math.lcm(*(_ms_until_month_is_paid(period.plan, month_ms) for period in periods))
     units_left = month_units
     earned = 0  # in bytes times `month_units`, so that only the yielded values are rounded
-    for from_ms, until_ms, plan in times:
+    for from_ms, until_ms, plan in periods:
         units_per_ms = month_units // _ms_until_month_is_paid(plan, month_ms)
         traffic_bytes = plan.traffic_bytes or 0
         units = min((until_ms - from_ms) * units_per_ms, units_left)

@@ -64,6 +64,7 @@ RISK_AHEAD_MS: Final = 86_400_000
 # The most assignments on a node. Each device has one current assignment, and may have a second after a database
 # restore. The last third is for assignments that the node refuses.
 _ASSIGNMENTS_MAX: Final = 3 * MAX_DEVICES
+_PLAIN_HOLD_TIMESTAMP: Final = 0  # the `changed_at_ms` that marks an assignment as a plain hold
 _MILLIS_PER_VCPU: Final = 1_000
 _DEVICE_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9:./-]{0,99}")
 _NO_REPORTED_STATE: Final = messages.ASSIGNMENT_STATE_UNSPECIFIED
@@ -75,7 +76,7 @@ _REFUSES: Final = "node-refuses"
 _NOT_REPORTED: Final = "not-reported"
 _NOT_HANDED_OVER: Final = "not-handed-over"
 _CANCELLED: Final = "cancelled"
-_MESSAGES: Final = {
+_NODE_PROBLEM_MESSAGES: Final = {
     NODE_AWAY: "node {} is offline",
     HOST_LOST: "node {} was declared lost",
     _NOT_REPORTED: "node {} has not yet reported what it holds",
@@ -223,10 +224,10 @@ def advance(node: Node, reading: Reading) -> list[Allocation]:
     """End and start the allocations that are due, and record each one's reason for waiting and its risk."""
     after_clock = [_follow_clock(allocation, node) for allocation in reading.allocations]
     # After a restore, two allocations may claim one device. It goes to the one that has it on the node.
-    rank = {State.ACTIVE: 0, State.ENDING: 1}
+    claim_rank = {State.ACTIVE: 0, State.ENDING: 1}  # all other states come last
     after_clock.sort(
         key=lambda allocation: (
-            rank.get(allocation.state(node.now_ms), len(rank)),
+            claim_rank.get(allocation.state(node.now_ms), len(claim_rank)),
             allocation.starts_at_ms,
             allocation.allocation_id,
         )
@@ -296,7 +297,7 @@ def lost(one: Allocation, *, away_since_ms: int = 0) -> Allocation:
     """Return an allocation whose node was declared lost. Its assignment stays, in case the machine returns."""
     if one.stage is State.ENDED:
         return one
-    message = _MESSAGES[HOST_LOST].format(one.node_id)
+    message = _NODE_PROBLEM_MESSAGES[HOST_LOST].format(one.node_id)
     one = _with_stage(_with_offline_outage(one, since_ms=away_since_ms) if away_since_ms else one, State.ENDED)
     return replace(one, risk=HOST_LOST, reason=HOST_LOST, message=message)
 
@@ -360,7 +361,7 @@ def _with_stage(allocation: Allocation, stage: State) -> Allocation:
 def _delete(allocation: Allocation, *, changed_at_ms: int) -> Allocation:
     """Mark the assignment deleted, even if it has not begun: the node may have it from a lost database."""
     assignment = _assignment_of(
-        allocation, changed_at_ms=0 if allocation.is_plain_hold else changed_at_ms, deleted=True
+        allocation, changed_at_ms=_PLAIN_HOLD_TIMESTAMP if allocation.is_plain_hold else changed_at_ms, deleted=True
     )
     if allocation.stage in {State.ENDING, State.ENDED}:
         return replace(allocation, entry=assignment)
@@ -521,21 +522,22 @@ def _follow_clock(allocation: Allocation, node: Node) -> Allocation:
     if allocation.is_plain_hold:
         if node.room is None:  # the node still carries out no assignments, so it will not confirm an end either
             return allocation if allocation.stage is State.ACTIVE else _with_stage(allocation, State.ENDED)
-        # The daemon was upgraded meanwhile, so turn the plain hold into a real assignment. The daemon leaves the
-        # customer's processes alone, and cleans up after them.
-        if allocation.stage is State.ACTIVE:
-            return replace(
-                allocation, entry=_assignment_of(allocation, changed_at_ms=allocation.starts_at_ms), reported=_ACTIVE
-            )
-        return replace(
-            allocation, entry=_assignment_of(allocation, changed_at_ms=allocation.starts_at_ms + 1, deleted=True)
-        )
+        return _with_real_assignment(allocation)  # the daemon has been upgraded meanwhile
     if allocation.stage is State.ACTIVE and allocation.entry.ends_at_ms != allocation.ends_at_ms:
         # An extension changes nothing that the node does, so its confirmation still holds.
         return replace(
             allocation, entry=_assignment_of(allocation, changed_at_ms=_decided_at_ms(allocation, node.now_ms))
         )
     return allocation
+
+
+def _with_real_assignment(plain_hold: Allocation) -> Allocation:
+    """Turn a plain hold into an assignment. The daemon leaves the customer's processes alone, and cleans up later."""
+    if plain_hold.stage is State.ACTIVE:
+        assignment = _assignment_of(plain_hold, changed_at_ms=plain_hold.starts_at_ms)
+        return replace(plain_hold, entry=assignment, reported=_ACTIVE)
+    ended = _assignment_of(plain_hold, changed_at_ms=plain_hold.starts_at_ms + 1, deleted=True)
+    return replace(plain_hold, entry=ended)
 
 
 def _begin(
@@ -545,12 +547,12 @@ def _begin(
 
     `holders` maps device ids to the allocations that hold them.
     """
-    reason = _obstacle(allocation, node)
+    reason = _node_obstacle(allocation, node)
     knows_free_devices = is_reading_complete and _has_current_report(node)
     if not reason and not node.is_old and not knows_free_devices:
         reason = _NOT_REPORTED
     if reason:
-        return replace(allocation, reason=reason, message=_MESSAGES[reason].format(node.node_id))
+        return replace(allocation, reason=reason, message=_NODE_PROBLEM_MESSAGES[reason].format(node.node_id))
     if found := node.fault_of(allocation):
         faulty_id, fault = found
         message = printable(f"GPU {faulty_id} of {node.node_id} is out of service: {fault.message}")
@@ -563,8 +565,9 @@ def _begin(
             return replace(allocation, reason="device-in-use", message=f"an instance has GPU {device_id}")
         if holder := holders.get(device_id) or holders.get(parent_id) or holders_of_parts.get(device_id):
             return _waiting_for(allocation, holder, device_id, node)
-    # A timestamp of 0 makes it a plain hold, which counts as handed over at once.
-    assignment = _assignment_of(allocation, changed_at_ms=0 if node.is_old else allocation.starts_at_ms)
+    # An old daemon gets only a plain hold, which counts as handed over at once.
+    changed_at_ms = _PLAIN_HOLD_TIMESTAMP if node.is_old else allocation.starts_at_ms
+    assignment = _assignment_of(allocation, changed_at_ms=changed_at_ms)
     assignment.handed_over = node.is_old
     return _with_stage(replace(allocation, entry=assignment), State.ACTIVE)
 
@@ -581,7 +584,7 @@ def _has_current_report(node: Node) -> bool:
     return node.statement is not None and node.statement.session_id == node.session_id
 
 
-def _obstacle(allocation: Allocation, node: Node) -> str:
+def _node_obstacle(allocation: Allocation, node: Node) -> str:
     """Return why the node cannot carry out a change of this allocation. A plain hold needs nothing of its node."""
     can_be_plain_hold = not (allocation.vcpus or allocation.memory_bytes or allocation.binding == KUBERNETES)
     if allocation.is_plain_hold or (node.is_old and can_be_plain_hold and allocation.entry is None):
@@ -605,13 +608,16 @@ def _with_reason_and_risk(allocation: Allocation, node: Node, holders: Mapping[s
     """Update an allocation's `reason`, `message` and `risk`."""
     if allocation.stage is State.ENDED:
         return _with_undelivered_reason(replace(allocation, risk=""))
-    obstacle = _obstacle(allocation, node)
+    obstacle = _node_obstacle(allocation, node)
     # While a handover or a release is unconfirmed, show what keeps the node from doing it. Otherwise clear such a
     # reason. `_begin` sets the reason of an allocation that is still BOOKED.
-    if allocation.stage is not State.BOOKED and allocation.state(node.now_ms) is not State.ACTIVE and obstacle:
-        allocation = replace(allocation, reason=obstacle, message=_MESSAGES[obstacle].format(node.node_id))
-    elif allocation.stage is not State.BOOKED and allocation.reason in _MESSAGES:
-        allocation = replace(allocation, reason="", message="")
+    if allocation.stage is not State.BOOKED:
+        awaits_node = allocation.state(node.now_ms) is not State.ACTIVE
+        if awaits_node and obstacle:
+            message = _NODE_PROBLEM_MESSAGES[obstacle].format(node.node_id)
+            allocation = replace(allocation, reason=obstacle, message=message)
+        elif allocation.reason in _NODE_PROBLEM_MESSAGES:
+            allocation = replace(allocation, reason="", message="")
     if allocation.reason and allocation.state(node.now_ms) is State.WAITING:
         allocation = replace(allocation, waited_for=allocation.reason)
     return replace(allocation, risk=_risk(allocation, node, obstacle, holders))
@@ -630,10 +636,10 @@ def _risk(allocation: Allocation, node: Node, obstacle: str, holders: Mapping[st
 
     if allocation.stage is State.ENDING:
         return ""
-    found = node.fault_of(allocation, counts=endangers)
+    device_and_fault = node.fault_of(allocation, counts=endangers)
     fault_risk, is_lasting = "", False
-    if found is not None:
-        _, fault = found
+    if device_and_fault is not None:
+        _, fault = device_and_fault
         fault_risk = DEVICE_MISSING if fault.reason in _MISSING_DEVICE_FAULTS else DEVICE_FAULT
         is_lasting = fault.reason in gpu_faults.LASTING
     if allocation.starts_at_ms > node.now_ms + RISK_AHEAD_MS:

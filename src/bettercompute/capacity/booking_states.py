@@ -120,15 +120,18 @@ def handed_over_ms(stored_ms: int | None, entry: messages.DeviceAssignment | Non
 
 def state_of(allocations: Sequence[Allocation], *, now_ms: int) -> State:
     """Return a booking's state. It is active only when all its allocations are, except replaced and ended ones."""
-    counted = [
+    remaining = [
         allocation
         for allocation in allocations
         if allocation.replaced_by is None and allocation.stage is not State.ENDED
     ]
-    not_over = [part for part in counted if part.stage is not State.ENDING and part.ends_at_ms > now_ms]
-    states = {part.state(now_ms) for part in not_over}
-    if not states:
-        return State.ENDING if counted else State.ENDED
+    states = {
+        allocation.state(now_ms)
+        for allocation in remaining
+        if allocation.stage is not State.ENDING and allocation.ends_at_ms > now_ms
+    }
+    if not states:  # the time of every allocation is over
+        return State.ENDING if remaining else State.ENDED
     return states.pop() if len(states) == 1 else State.WAITING
 
 

@@ -213,8 +213,9 @@ class BookingOutcome:
         head = f"fits nowhere: {nodes}"
         if self.fits:
             # If enough nodes fit and yet none was chosen, they differ in their model or their location.
-            constraint = " with one model" if self.fits >= demand.nodes else ""
-            constraint += " in one site and fabric" if constraint and not demand.may_split else ""
+            constraint = ""
+            if self.fits >= demand.nodes:
+                constraint = " with one model" + ("" if demand.may_split else " in one site and fabric")
             head = f"needs {demand.nodes} nodes{constraint}, and fits on {self.fits} of {nodes}"
         return f"{head}{reasons}; {self.advice}"
 
@@ -274,12 +275,13 @@ class BookingOutcome:
         if shortage := host.shortage():
             return f" ({host.node_id} lacks {shortage} for what was sold)"
         demand = self.demand
-        if amount >= {NO_DEVICES: demand.gpus, NO_VCPUS: demand.vcpus, NO_MEMORY: demand.memory_bytes}[reason]:
+        needed = {NO_DEVICES: demand.gpus, NO_VCPUS: demand.vcpus, NO_MEMORY: demand.memory_bytes}[reason]
+        if amount >= needed:  # only other bookings are in the way
             return ""
         # Say why the host has too few GPUs: they are out of service, unseen by the driver, or divided into MIG parts.
         if reason == NO_DEVICES and (fault_remark := placement.off_sale(host)):
             return fault_remark
-        if reason == NO_DEVICES and host.devices and not host.holders and not _cleanable(host):
+        if reason == NO_DEVICES and host.devices and not host.holders and not _cleanable_devices(host):
             fix = (
                 "AMD's and Intel's GPUs can only be passed to instances; for NVIDIA's, install it on the host, and "
                 "give a GPU operator driver.enabled=false"
@@ -292,7 +294,7 @@ class BookingOutcome:
     def _most_available(self, reason: str, host: Host) -> int:
         """Return how much of the resource that `reason` names a booking could get on a host without other bookings."""
         if reason == NO_DEVICES:
-            return max((len(_bookable(host, model, self.demand)) for model in self.models), default=0)
+            return max((len(_bookable_devices(host, model, self.demand)) for model in self.models), default=0)
         vcpus, memory_bytes = _capacity_for_bookings(host)
         return max(memory_bytes if reason == NO_MEMORY else min(vcpus, host.processors), 0)
 
@@ -306,7 +308,7 @@ def checked(demand: BookingDemand, *, now_ms: int) -> BookingDemand:
     check_end(demand.ends_at_ms, now_ms=now_ms)
     if demand.site:
         check_site(demand.site)
-    named = len(set(demand.node_ids))
+    named = len(set(demand.node_ids))  # 0: the demand names no nodes, and may get any
     start, end = format_time(demand.starts_at_ms), format_time(demand.ends_at_ms)
     problems = (
         (demand.duration_ms <= 0, f"the end {end} is not after the start {start}: choose a later end"),
@@ -377,7 +379,7 @@ def choose(hosts: Iterable[Host], holds: Mapping[str, Sequence[Hold]], demand: B
         raise refuse(Reason.BAD_REQUEST, f"the site {demand.site} has no GPUs to book{among}: {fix}")
     picks: dict[str, list[Pick]] = {}
     against: dict[str, list[Host]] = {}
-    for host in _considered(visible, demand):
+    for host in _considered_hosts(visible, demand):
         picks_or_reason = _fit(host, holds.get(host.node_id, ()), demand, models)
         if isinstance(picks_or_reason, str):
             against.setdefault(picks_or_reason, []).append(host)
@@ -406,7 +408,7 @@ def suited(hosts: Iterable[Host], demand: BookingDemand, *, models: Sequence[str
     """Return the hosts that would have capacity for the demand if nothing were booked."""
     return [
         host
-        for host in _considered(hosts, demand)
+        for host in _considered_hosts(hosts, demand)
         if not _why_unsuited(host, demand) and _models_with_enough_gpus(host, demand, models)
     ]
 
@@ -450,13 +452,14 @@ def held_until(host: Host, holds: Sequence[Hold], wanted: Hold) -> tuple[int, st
     limits = [(wanted.ends_at_ms, "")]
     holds = [hold for hold in holds if _overlaps(hold, wanted.starts_at_ms, wanted.ends_at_ms)]
     for hold in holds:
-        shared = wanted_ids & (gpus.blocked(host.devices, hold.devices) | {device.device_id for device in hold.devices})
-        if shared or hold.whole_node or wanted.whole_node:
+        blocked_ids = gpus.blocked(host.devices, hold.devices) | {device.device_id for device in hold.devices}
+        if wanted_ids & blocked_ids or hold.whole_node or wanted.whole_node:
             limits.append((hold.starts_at_ms, NO_DEVICES))
     for start_ms, _, reason in _times_short_of_capacity(
         host, holds, vcpus=wanted.vcpus, memory_bytes=wanted.memory_bytes
     ):
         limits.append((start_ms, reason))
+    # The host's instances alone may leave too little, and then the booking cannot hold anything from its start.
     vcpus, memory_bytes = _capacity_for_bookings(host)
     if (wanted.vcpus and wanted.vcpus > vcpus) or (wanted.memory_bytes and wanted.memory_bytes > memory_bytes):
         limits.append((wanted.starts_at_ms, NO_VCPUS if wanted.vcpus > vcpus else NO_MEMORY))
@@ -474,7 +477,7 @@ def why_closed(host: Host) -> str:
     return _why_unsuited(host, BookingDemand(gpus=1, starts_at_ms=0, ends_at_ms=1))
 
 
-def _considered(hosts: Iterable[Host], demand: BookingDemand) -> Iterator[Host]:
+def _considered_hosts(hosts: Iterable[Host], demand: BookingDemand) -> Iterator[Host]:
     named, avoided = set(demand.node_ids), set(demand.avoid)
     for host in hosts:
         if demand.site and host.labels.get(locations.SITE_KEY) != demand.site:
@@ -494,7 +497,7 @@ def _why_unsuited(host: Host, demand: BookingDemand) -> str:
     if not placement.meets(host, demand.selector):
         return placement.LABEL
     # `lacking_devices`: GPUs that were sold are missing from the host.
-    if host.lacking_devices or not _cleanable(host):
+    if host.lacking_devices or not _cleanable_devices(host):
         return NO_DEVICES
     if host.terms.memory_factor > 1:  # the host overcommits its memory
         return placement.OVERCOMMITTED
@@ -542,32 +545,32 @@ def _capacity_for_bookings(host: Host) -> tuple[int, int]:
     return host.free.vcpus + host.booked.vcpus, host.free.memory_bytes + host.booked.memory_bytes
 
 
-def _cleanable(host: Host) -> Sequence[messages.HostDevice]:
+def _cleanable_devices(host: Host) -> Sequence[messages.HostDevice]:
     """Return the devices that the node would hand to a booking. It can clean only those that NVIDIA's driver sees."""
     return host.devices if host.is_old else [device for device in host.devices if device.uuid]
 
 
-def _bookable(host: Host, model: str, demand: BookingDemand) -> list[messages.HostDevice]:
+def _bookable_devices(host: Host, model: str, demand: BookingDemand) -> list[messages.HostDevice]:
     """Return the host's healthy devices of a model that no instance has. With a binding, all must qualify."""
     passed_through = [device for device, holder in host.holders.items() if holder.booking_id is None]
     taken = gpus.blocked(host.devices, passed_through) if passed_through else set()
     taken |= {gpu.device_id for gpu in host.devices if gpu.HasField("fault") or (demand.is_repair and gpu.not_clean)}
     if demand.binding and (passed_through or taken):
         return []
-    of_model = [device for device in _cleanable(host) if device.model == model]
+    of_model = [device for device in _cleanable_devices(host) if device.model == model]
     return [device for device in of_model if device.device_id not in taken] if taken else of_model
 
 
 def _models_with_enough_gpus(host: Host, demand: BookingDemand, models: Sequence[str]) -> list[str]:
     here = {device.model for device in host.devices}
-    return [model for model in models if model in here and len(_bookable(host, model, demand)) >= demand.gpus]
+    return [model for model in models if model in here and len(_bookable_devices(host, model, demand)) >= demand.gpus]
 
 
 def _overlaps(hold: Hold, start_ms: int, end_ms: int) -> bool:
     return hold.starts_at_ms < end_ms and start_ms < hold.ends_at_ms and hold.starts_at_ms < hold.ends_at_ms
 
 
-def _blocks_all(hold: Hold, demand: BookingDemand) -> bool:
+def _blocks_whole_node(hold: Hold, demand: BookingDemand) -> bool:
     return hold.whole_node or bool(demand.binding)
 
 
@@ -577,12 +580,12 @@ def _fit(host: Host, holds: Sequence[Hold], demand: BookingDemand, models: Seque
         return reason
     just_ended = [hold for hold in holds if 0 <= demand.starts_at_ms - hold.ends_at_ms < CLEANING_MS]
     overlapping = [hold for hold in holds if _overlaps(hold, demand.starts_at_ms, demand.ends_at_ms)]
-    if any(_blocks_all(hold, demand) for hold in overlapping):
+    if any(_blocks_whole_node(hold, demand) for hold in overlapping):
         return NO_DEVICES
     taken = gpus.blocked(host.devices, chain.from_iterable({hold.devices for hold in overlapping}))
     picks = []
     for model in {device.model for device in host.devices if device.device_id not in taken}.intersection(models):
-        free = [device for device in _bookable(host, model, demand) if device.device_id not in taken]
+        free = [device for device in _bookable_devices(host, model, demand) if device.device_id not in taken]
         if len(free) >= demand.gpus:
             picks.append(_pick(host, model, free, demand, just_ended=just_ended))
     if not picks:
@@ -599,7 +602,7 @@ def _pick(
     unready = _unready_devices(host)
     ready = [device for device in free if device.device_id not in unready]
     if demand.binding:  # it gets all GPUs of the node
-        devices = tuple(_cleanable(host))
+        devices = tuple(_cleanable_devices(host))
     elif len(ready) >= demand.gpus:
         just_used_ids = {device.device_id for hold in just_ended for device in hold.devices}
         devices = topology.closest(ready, demand.gpus, rather_not=just_used_ids)
@@ -625,6 +628,7 @@ def _times_short_of_capacity(
     """Yield the start, end and reason of each period in which other bookings leave too few vCPUs or bytes."""
     if not vcpus and not memory_bytes:
         return
+    # Sweep over the starts and ends of the holds. A start takes vCPUs and memory, and an end gives them back.
     changes = sorted(
         (at_ms, sign * hold.vcpus, sign * hold.memory_bytes)
         for hold in holds
@@ -632,8 +636,8 @@ def _times_short_of_capacity(
         for at_ms, sign in ((hold.starts_at_ms, 1), (hold.ends_at_ms, -1))
     )
     free_vcpus, free_bytes = _capacity_for_bookings(host)
-    for (at_ms, more_vcpus, more_bytes), (next_ms, _, _) in pairwise(changes):
-        free_vcpus, free_bytes = free_vcpus - more_vcpus, free_bytes - more_bytes
+    for (at_ms, taken_vcpus, taken_bytes), (next_ms, _, _) in pairwise(changes):
+        free_vcpus, free_bytes = free_vcpus - taken_vcpus, free_bytes - taken_bytes
         if at_ms < next_ms and memory_bytes and memory_bytes > free_bytes:
             yield at_ms, next_ms, NO_MEMORY
         elif at_ms < next_ms and vcpus and vcpus > free_vcpus:
@@ -648,36 +652,39 @@ def _free_starts(
     A hold blocks every start between `hold.starts_at_ms - demand.duration_ms` and `hold.ends_at_ms`. The devices that
     it blocks are kept as a bit mask.
     """
-    bits = {device.device_id: 1 << index for index, device in enumerate(_bookable(host, model, demand))}
-    everything = (1 << len(bits)) - 1
+    bits = {device.device_id: 1 << index for index, device in enumerate(_bookable_devices(host, model, demand))}
+    all_devices_mask = (1 << len(bits)) - 1
     masks = {
         devices: sum(bits.get(device_id, 0) for device_id in gpus.blocked(host.devices, devices))
         for devices in {hold.devices for hold in holds}
     }
     obstacles = [
-        (hold.starts_at_ms, hold.ends_at_ms, everything if _blocks_all(hold, demand) else masks[hold.devices])
+        (
+            hold.starts_at_ms,
+            hold.ends_at_ms,
+            all_devices_mask if _blocks_whole_node(hold, demand) else masks[hold.devices],
+        )
         for hold in holds
         if hold.starts_at_ms < hold.ends_at_ms
     ]
-    crowded = _times_short_of_capacity(host, holds, vcpus=demand.vcpus, memory_bytes=demand.memory_bytes)
-    obstacles += [(start_ms, end_ms, everything) for start_ms, end_ms, _ in crowded]
+    shortages = _times_short_of_capacity(host, holds, vcpus=demand.vcpus, memory_bytes=demand.memory_bytes)
+    obstacles += [(start_ms, end_ms, all_devices_mask) for start_ms, end_ms, _ in shortages]
     # Sweep over the start times. Each change is (time, +1 or -1, mask): an obstacle begins or stops blocking a start.
-    # `in_the_way` counts the current obstacles by their mask.
-    lead_ms = demand.duration_ms - 1
+    lead_ms = demand.duration_ms - 1  # a booking that starts up to this long before an obstacle still overlaps it
     changes = [(start_ms - lead_ms, 1, mask) for start_ms, _, mask in obstacles]
     changes += [(end_ms, -1, mask) for _, end_ms, mask in obstacles]
     changes.sort()
     from_ms, until_ms = between_ms
-    in_the_way: dict[int, int] = {}
+    obstacle_count_by_mask: dict[int, int] = {}
     # The extra change at `until_ms` only closes the last range.
     for at_ms, step, mask in (*changes, (until_ms, 1, 0)):
         if from_ms < (to_ms := min(at_ms, until_ms)):
             taken = 0
-            for blocking_mask in in_the_way:
+            for blocking_mask in obstacle_count_by_mask:
                 taken |= blocking_mask
             if len(bits) - taken.bit_count() >= demand.gpus:
                 yield from_ms, to_ms
             from_ms = to_ms
-        in_the_way[mask] = in_the_way.get(mask, 0) + step
-        if not in_the_way[mask]:
-            del in_the_way[mask]
+        obstacle_count_by_mask[mask] = obstacle_count_by_mask.get(mask, 0) + step
+        if not obstacle_count_by_mask[mask]:
+            del obstacle_count_by_mask[mask]

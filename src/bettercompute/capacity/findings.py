@@ -41,7 +41,9 @@ _PCI_LINE: Final = re.compile(r"^pci (0x\w\w)\w{4} (0x\w{4}) (\w{4})((?: 0x[0-9a
 _BAR_BYTES_MIN: Final = 128 << 20
 
 # Console output which shows that the boot has failed.
-_STUCK: Final = re.compile(r"Kernel panic.*|No bootable (?:device|option).*|emergency mode|grub rescue>|\(initramfs\)")
+_BOOT_FAILED: Final = re.compile(
+    r"Kernel panic.*|No bootable (?:device|option).*|emergency mode|grub rescue>|\(initramfs\)"
+)
 _CLOUD_INIT: Final = re.compile(r"Cloud-init v\.|cloud-init\[\d+\]|ci-info:")
 _CLOUD_INIT_ENDED: Final = re.compile(r"Cloud-init v\. \S+ finished")
 _KEY_USER: Final = re.compile(r"Authorized keys from \S+ for user (\w[\w.-]*)", re.ASCII)
@@ -81,7 +83,9 @@ def passed(message: str) -> Finding:
 def outcome_of(checks: Iterable[Mapping[str, str]]) -> str:
     """Return `failed`, `incomplete` or `ok`."""
     outcomes = {check["outcome"] for check in checks}
-    return FAILED if FAILED in outcomes else INCOMPLETE if SKIPPED in outcomes else OK
+    if FAILED in outcomes:
+        return FAILED
+    return INCOMPLETE if SKIPPED in outcomes else OK
 
 
 def summary(checks: Sequence[Mapping[str, str]]) -> str:
@@ -97,8 +101,8 @@ def summary(checks: Sequence[Mapping[str, str]]) -> str:
 def has_boot_finished(console: str) -> bool:
     """Return whether a guest's boot has come to an end, good or bad."""
     # The login prompt appears before cloud-init's last stage, so it marks the end only in a guest without cloud-init.
-    last_line = _CLOUD_INIT_ENDED if _CLOUD_INIT.search(console) else _LOGIN_PROMPT
-    return bool(_STUCK.search(console) or last_line.search(console))
+    end_marker = _CLOUD_INIT_ENDED if _CLOUD_INIT.search(console) else _LOGIN_PROMPT
+    return bool(_BOOT_FAILED.search(console) or end_marker.search(console))
 
 
 def find_ssh_key_user(console: str) -> str:
@@ -124,7 +128,7 @@ def diagnose_login_failure(port: SshPortState, console: str, *, user: str, ssh_s
         fix = "name the image's default user with --user, and let its cloud-init read the data source NoCloud"
         return Finding(FAILED, "key-refused", f"cloud-init has run, but {user} cannot log in with the SSH key: {fix}")
     # Port 22 is silent, so only the console shows how far the boot has got.
-    stuck = _STUCK.search(console)
+    stuck = _BOOT_FAILED.search(console)
     if not stuck and _CLOUD_INIT.search(console):
         problem = "cloud-init has run, but the guest does not answer its own host"
         fix = "open port 22 in the image's firewall, and let its cloud-init configure a virtio NIC from NoCloud"
@@ -170,7 +174,8 @@ def evaluate_nvidia_driver(printed: str, *, count: int) -> Finding:
     _, has_smi, smi_output = printed.partition("\nsmi\n")
     if not has_smi:
         return Finding(SKIPPED, "no-nvidia-smi", "the image has no nvidia-smi: give --image with NVIDIA's driver")
-    if len(names := re.findall(r"^GPU \d+: ([^(\n]+)", smi_output, re.MULTILINE)) < count:
+    names = re.findall(r"^GPU \d+: ([^(\n]+)", smi_output, re.MULTILINE)
+    if len(names) < count:
         fix = "install a driver in the image that supports this GPU"
         return Finding(FAILED, "gpu-driver-failed", f"nvidia-smi says `{printable(smi_output.strip())[:300]}`: {fix}")
     return passed(f"it lists {printable(names[0].strip())[:100]}")

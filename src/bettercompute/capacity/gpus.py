@@ -155,7 +155,7 @@ def blocked(devices: Sequence[messages.HostDevice], held: Iterable[Device]) -> s
         device.device_id
         for device in devices
         if device.device_id in held_ids
-        or device.device_id in touched_gpu_ids
+        or device.device_id in touched_gpu_ids  # a whole GPU, of which a part was sold while it was divided
         or device.parent_id in fully_blocked_gpu_ids
     }
 
@@ -190,7 +190,7 @@ def find_matching_models(name: str, models: Collection[str]) -> list[str]:
     if gpu_models.is_known(name):
         matching = [model for model in models if _matches_any(name, [model])]
     else:
-        matching = [model for model in models if closest_name(model, [name])]
+        matching = [model for model in models if closest_name(model, [name])]  # with one name: whether it matches
     exact_but_for_brand = [model for model in matching if _designation(name) in map(_designation, names_of(model))]
     return exact_but_for_brand or matching
 

@@ -98,6 +98,7 @@ def choose_closest_nodes(
 
     # Each option is the best nodes of one pool, and the pool's size. A pool is the nodes of one GPU model in one
     # fabric, in one site, or anywhere.
+    # The options of narrower levels stay in the list, and compete with those of the wider ones.
     options: list[tuple[list[_Node], int]] = []
     best: list[_Node] = []
     levels: list[_Level] = [_FABRIC, _SITE, _anywhere] if may_split else [_FABRIC]
@@ -147,10 +148,11 @@ def _best_of_pool(pool: Sequence[_Node], count: int, kept: Sequence[Location]) -
     # An extra rack hurts the customer less than waiting for GPUs. So take the nodes with the fewest unready GPUs, and
     # minimize the racks only among the nodes that tie at the cutoff.
     unready_cutoff = sorted(map(_unready_count, pool))[count - 1]
-    better = [node for node in pool if _unready_count(node) < unready_cutoff]
-    equals = [node for node in pool if _unready_count(node) == unready_cutoff]
-    rest = _from_fewest_groups(_RACK, equals, count - len(better), [*kept, *(node.location for node in better)])
-    return sorted([*better, *rest], key=attrgetter("rank"))[:count]
+    below_cutoff = [node for node in pool if _unready_count(node) < unready_cutoff]
+    at_cutoff = [node for node in pool if _unready_count(node) == unready_cutoff]
+    used_locations = [*kept, *(node.location for node in below_cutoff)]
+    rest = _from_fewest_groups(_RACK, at_cutoff, count - len(below_cutoff), used_locations)
+    return sorted([*below_cutoff, *rest], key=attrgetter("rank"))[:count]
 
 
 def _unready_count(node: Candidate) -> int:
@@ -164,16 +166,17 @@ def _from_fewest_groups(level: _Level, pool: Sequence[_Node], count: int, used: 
     All nodes in the groups that `used` already occupies come first. Then whole groups are added, the largest first.
     """
     groups = _grouped(sorted(pool, key=attrgetter("rank")), level)
-    found = [node for key in dict.fromkeys(map(level, used)) for node in groups.pop(key, ())]
+    used_keys = dict.fromkeys(map(level, used))
+    chosen = [node for key in used_keys for node in groups.pop(key, ())]
     largest_first = sorted(groups.values(), key=len, reverse=True)
     for index, group in enumerate(largest_first):
-        if (missing := count - len(found)) <= 0:
+        if (missing := count - len(chosen)) <= 0:
             break
         if len(group) >= missing:  # one more group will do, so take the one that fits most tightly
-            enough = (candidate for candidate in largest_first[index:] if len(candidate) >= missing)
-            return found + min(enough, key=lambda candidate: _tightness(candidate, missing))
-        found += group
-    return found
+            large_enough = (other_group for other_group in largest_first[index:] if len(other_group) >= missing)
+            return chosen + min(large_enough, key=lambda other_group: _tightness(other_group, missing))
+        chosen += group
+    return chosen
 
 
 def _tightness(group: Sequence[Candidate], count: int) -> tuple[int, int, int]:

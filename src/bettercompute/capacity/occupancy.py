@@ -93,15 +93,15 @@ class Occupancy:
 
     def describe(self) -> str:
         """Return a clause for each thing that depends on it, or "" if nothing does."""
-        has = f"its node {self.host} has instances or bookings:" if self.host else "it has"
-        beside = summarize(dict(self.hosts_beside))
+        sold_prefix = f"its node {self.host} has instances or bookings:" if self.host else "it has"
+        neighbours = summarize(dict(self.hosts_beside))
         clauses = (
             (self.rented, f"it is rented to {self.tenant or 'a tenant'}"),
-            (self.is_hosting, f"{has} {' and '.join(_describe_sold(self.instances, self.bookings))}"),
+            (self.is_hosting, f"{sold_prefix} {' and '.join(_describe_sold(self.instances, self.bookings))}"),
             (self.system and not (self.rented or self.is_hosting), self.system),
             (self.enabled and not self.is_hosting, "it is enabled as a host"),
             (self.unconfirmed, "its use is unknown since a restore"),
-            (self.shares_machine, f"it shares its machine with {beside or 'an occupied host'}"),
+            (self.shares_machine, f"it shares its machine with {neighbours or 'an occupied host'}"),
         )
         return "; ".join(clause for applies, clause in clauses if applies)
 
@@ -116,8 +116,9 @@ def summarize(by_name: Mapping[str, Occupancy]) -> str:
         Sold.total([occupancy.instances for occupancy in occupancies]),
         Sold.total([occupancy.bookings for occupancy in occupancies]),
     )
-    if rented := [occupancy.tenant for occupancy in occupancies if occupancy.rented]:
-        parts.append(Sold(count=len(rented), owners=tuple(set(rented) - {""})).describe("rented machine"))
+    # Below, `Sold` only serves to word a count, such as `2 rented machines of acme`.
+    if tenants := [occupancy.tenant for occupancy in occupancies if occupancy.rented]:
+        parts.append(Sold(count=len(tenants), owners=tuple(set(tenants) - {""})).describe("rented machine"))
     if unconfirmed := sum(occupancy.unconfirmed for occupancy in occupancies):
         parts.append(f"{Sold(count=unconfirmed).describe('machine')} whose use is unknown since a restore")
     if sharing := sum(occupancy.shares_machine for occupancy in occupancies):

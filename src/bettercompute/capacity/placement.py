@@ -188,10 +188,11 @@ class Demand:
 
     def drawbacks(self, host: Host) -> tuple[int, int]:
         """Return how many members of its spread group a host has, and how many preferences it misses."""
-        missed = (not meets(host, self.preferred)) + emulators.lacks_machine(host.room.emulator, self.machine_type)
+        lacks_labels = not meets(host, self.preferred)
+        lacks_machine_type = emulators.lacks_machine(host.room.emulator, self.machine_type)
         # `spread.taken` has the host id of each member of the spread group.
         group_members = self.spread.taken.count(host.node_id) if self.spread else 0
-        return group_members, missed
+        return group_members, lacks_labels + lacks_machine_type
 
     @property
     def emulator_bytes(self) -> int:
@@ -421,12 +422,13 @@ def _as_if_back_online(host: Host, since_ms: int | None) -> Host:
     if host.is_lost or was_offline_before or not host.room.runtimes:
         return host
     # A restarted daemon reports NOT_EXAMINED until it has checked its requirements. Assume that they will be met.
-    examined = [requirement for requirement in host.room.lacks if requirement.reason != lacks.NOT_EXAMINED]
-    if host.away_since_ms is None and host.is_reported and len(examined) == len(host.room.lacks):
+    really_missing = [requirement for requirement in host.room.lacks if requirement.reason != lacks.NOT_EXAMINED]
+    is_back = host.away_since_ms is None and host.is_reported and len(really_missing) == len(host.room.lacks)
+    if is_back:
         return host
     capacity = messages.HostRoom.FromString(host.room.SerializeToString())
     capacity.ClearField("lacks")
-    capacity.lacks.extend(examined)
+    capacity.lacks.extend(really_missing)
     return replace(host, room=capacity, away_since_ms=None, is_reported=True)
 
 
@@ -437,6 +439,7 @@ def _fit_without_preferences(host: Host, demand: Demand, models: Sequence[str]) 
     reason = why_unavailable(host) or _why_unsuited(host, demand)
     if reason:
         return reason
+    # A host that is booked as a whole takes only the instances of that one booking.
     if host.is_booked_whole and host.booked_whole_by != {demand.booking_id}:
         return BOOKED
     if host.lacking_devices:  # GPUs that were sold are missing from the host
@@ -521,7 +524,7 @@ def refit(host: Host, held: Share, demand: Demand, before: Demand | None = None)
     )
     if needs_new_placement or wanted.disk_bytes > held.disk_bytes:
         in_place = _demand_in_place(host, demand, before, held=held, wanted=wanted)
-        found = fit(host_without_it, replace(in_place, gpus=0))
+        found = fit(host_without_it, replace(in_place, gpus=0))  # it keeps its GPUs, and needs no free ones
         if isinstance(found, str):
             raise _resize_refusal(found, host_without_it, in_place)
         if needs_new_placement:
@@ -568,8 +571,8 @@ def _resize_refusal(reason: str, host: Host, demand: Demand) -> Refused:
         fix = "ask for less, or free some capacity there"
     else:
         fix = f"wait until `better-compute capacity show {host.node_id}` gives no reason against it"
-    example = _reason_remark(reason, [host], demand, free_word="for it")
-    return refuse(Reason.NO_ROOM, f"the instance does not fit on its host {host.node_id}: {reason}{example}; {fix}")
+    remark = _reason_remark(reason, [host], demand, free_word="for it")
+    return refuse(Reason.NO_ROOM, f"the instance does not fit on its host {host.node_id}: {reason}{remark}; {fix}")
 
 
 def why_closed(host: Host) -> str:
@@ -689,14 +692,16 @@ def _why_unsuited(host: Host, demand: Demand) -> str:
     needed_capabilities = demand.capabilities
     if demand.dedicated or demand.huge_pages or host.terms.vcpu_factor == 1:
         needed_capabilities = (*needed_capabilities, capabilities.INSTANCE_PLACEMENT)
-    excluded_reason = next((reason for reason, node_ids in demand.only if host.node_id not in node_ids), "")
     if reason := missing_capability(host, needed_capabilities):
         return reason
     if not meets(host, demand.network):
         return NETWORK
-    if excluded_reason:
+    if excluded_reason := next((reason for reason, node_ids in demand.only if host.node_id not in node_ids), ""):
         return excluded_reason
-    return live_migration_requirements.find_host_mismatch(host.room, demand.live)[0] if demand.live else ""
+    if not demand.live:
+        return ""
+    mismatch_reason, _ = live_migration_requirements.find_host_mismatch(host.room, demand.live)
+    return mismatch_reason
 
 
 def missing_capability(host: Host, names: Iterable[str]) -> str:
@@ -780,7 +785,8 @@ def _reason_remark(reason: str, hosts: Sequence[Host], demand: Demand, free_word
     if reason == UNFIT and (missing_requirement := lack_for(hosts[0], demand)) is not None:
         return f" ({hosts[0].node_id}: {printable(missing_requirement.message)})"
     if reason in live_migration_requirements.REASONS and demand.live:
-        return f" ({hosts[0].node_id} {live_migration_requirements.find_host_mismatch(hosts[0].room, demand.live)[1]})"
+        _, explanation = live_migration_requirements.find_host_mismatch(hosts[0].room, demand.live)
+        return f" ({hosts[0].node_id} {explanation})"
     if reason == CPU_LEVEL:
         level = insufficient_cpu_level(hosts[0], demand)
         return f" (the image needs x86-64-v{demand.x86_level}, and the guests of {hosts[0].node_id} get v{level})"

@@ -214,6 +214,7 @@ class Host:
     def __post_init__(self) -> None:
         capacity, terms, sold = self.room, self.terms, self.sold
         self.processors = sum([len(parse_cpus(numa.cpus)) for numa in capacity.processors])
+        # First what may be sold (`total`), then what is left of it (`free`).
         vcpus = self.processors * terms.vcpu_factor
         huge_bytes = sum([pages.size_bytes * pages.count for pages in capacity.huge_pages])
         self.ram_bytes = min(max(capacity.memory_bytes - huge_bytes - terms.keep_memory_bytes, 0), SIZE_BYTES_MAX)
@@ -363,7 +364,7 @@ class Host:
             return ""
         free = self.free
         lost = self.lost_cpus()
-        if min(free) >= 0 and not lost and not self.taken_huge_bytes:
+        if min(free) >= 0 and not lost and not self.taken_huge_bytes:  # a shortcut for the usual case
             return ""
         lacking = (
             (free.memory_bytes < 0, f"{format_size(-free.memory_bytes)} of memory"),
@@ -382,16 +383,17 @@ class Host:
     def without(self, share: Share) -> Host:
         """Return the host as it would be without one of its allocations."""
         vcpus, memory_bytes, disk_bytes = self.sold
-        huge = Counter(self.taken_huge_bytes) - Counter({(share.huge_page_bytes, share.numa_node): share.huge_bytes})
+        freed_huge_bytes = Counter({(share.huge_page_bytes, share.numa_node): share.huge_bytes})
+        iso_bytes = self.total.disk_bytes - disk_bytes - self.free.disk_bytes  # what is neither sold nor free
         return replace(
             self,
             allocations=self.allocations - 1,
             sold=Amounts(vcpus - share.vcpus, memory_bytes - share.memory_bytes, disk_bytes - share.disk_bytes),
             # Keep the ISO files at their present size, so that they do not take the freed space.
-            iso_bytes_max=self.total.disk_bytes - disk_bytes - self.free.disk_bytes,
+            iso_bytes_max=iso_bytes,
             dedicated=self.dedicated - bool(share.cpus),
             taken_cpus=self.taken_cpus.difference(share.cpus),
-            taken_huge_bytes=dict(huge),
+            taken_huge_bytes=dict(Counter(self.taken_huge_bytes) - freed_huge_bytes),
         )
 
 
@@ -413,7 +415,8 @@ def check_terms(before: Host, after: Host) -> None:
             f"instances on {node_id} have CPUs of their own, which a vCPU overcommit ratio of {factor} would share"
         )
         raise conflict(Code.IN_USE, problem, "delete them first, or keep --vcpu-factor 1")
-    if factor == 1 and before.terms.vcpu_factor > 1 and before.allocations > dedicated:
+    has_unpinned_instances = before.allocations > dedicated
+    if factor == 1 and before.terms.vcpu_factor > 1 and has_unpinned_instances:
         raise conflict(
             Code.IN_USE,
             f"instances on {node_id} may run on all its CPUs, so with --vcpu-factor 1 no new one would have "
@@ -434,7 +437,7 @@ def _check_not_oversold(before: Host, after: Host) -> None:
     node_id = before.node_id
     holders = "instances and bookings" if any(before.booked) else "instances"
     oversells_vcpus, oversells_memory, oversells_disk = (
-        new < min(old, 0) for old, new in zip(before.free, after.free, strict=True)
+        free_after < min(free_before, 0) for free_before, free_after in zip(before.free, after.free, strict=True)
     )
     if oversells_vcpus:
         sold = before.sold.vcpus + before.booked.vcpus

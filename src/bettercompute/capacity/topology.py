@@ -29,10 +29,10 @@ def closest(free: _Devices, count: int, *, rather_not: Collection[str] = ()) -> 
     # Make one choice within each NUMA node that has enough devices, and one across all. The cheapest wins.
     candidate_sets = [devices for devices in numa_nodes if len(devices) >= count]
     candidate_sets.append([device for devices in numa_nodes for device in devices])
-    free_by_bundle, free_by_numa_node = Counter(map(_bundle, free)), Counter(map(_numa_node, free))
+    free_by_bundle, free_by_numa_node = Counter(map(_bundle_id, free)), Counter(map(_numa_node, free))
 
     def cost(chosen: _Devices) -> tuple[int, ...]:
-        used_bundles, used_numa_nodes = set(map(_bundle, chosen)), set(map(_numa_node, chosen))
+        used_bundles, used_numa_nodes = set(map(_bundle_id, chosen)), set(map(_numa_node, chosen))
         free_in_bundles = sum(free_by_bundle[bundle] for bundle in used_bundles)
         free_on_numa_nodes = sum(free_by_numa_node[numa_node] for numa_node in used_numa_nodes)
         unwanted = sum(device.device_id in rather_not for device in chosen)
@@ -72,8 +72,8 @@ def whole_groups(free: _Devices, count: int) -> tuple[messages.HostDevice, ...] 
 
 
 def _fewest_bundles(pool: _Devices, count: int) -> list[messages.HostDevice]:
-    """Choose `count` devices: from the smallest bundle that has all the missing ones, else the largest, and repeat."""
-    bundles = _grouped(pool, _bundle)
+    """Choose `count` devices. Take the largest bundles whole, until one can supply the rest: the smallest that can."""
+    bundles = _grouped(pool, _bundle_id)
     if len(bundles) == len(pool):  # no two devices are linked
         return list(pool[:count])
     chosen: list[messages.HostDevice] = []
@@ -85,7 +85,7 @@ def _fewest_bundles(pool: _Devices, count: int) -> list[messages.HostDevice]:
     return chosen
 
 
-def _bundle(device: messages.HostDevice) -> str:
+def _bundle_id(device: messages.HostDevice) -> str:
     return device.nvlink_group or device.iommu_group or device.parent_id or device.device_id
 
 

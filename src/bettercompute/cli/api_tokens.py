@@ -73,7 +73,9 @@ def create(
     else:
         output.console.print(token["token"], markup=False)
         end = dated(token["expires_at"]) or "it is revoked"
-        output.note(f"{token['name']}, {token['role']}, {_login(token)}, {_describe_scope(token)}, until {end}")
+        output.note(
+            f"{token['name']}, {token['role']}, {_describe_login(token)}, {_describe_scope(token)}, until {end}"
+        )
 
 
 @app.command("list")
@@ -172,7 +174,7 @@ def note_interrupted_work(revoked: dict[str, Any]) -> None:
         output.note(f"drains ended: {', '.join(hosts)}. `better-compute capacity drain NODE` begins one again")
 
 
-def _login(token: dict[str, object]) -> str:
+def _describe_login(token: dict[str, object]) -> str:
     """Describe the node account that the token may use. Older control planes do not report one."""
     return f"login {token.get('login') or 'none'}"
 
@@ -183,6 +185,6 @@ def _describe_scope(token: dict[str, object]) -> str:
     if (prefix := token.get("customer_prefix")) is not None:
         return f"customers {prefix}*" if prefix else "every customer"
     labels = token["labels"]
-    if not isinstance(labels, dict):
+    if not isinstance(labels, dict):  # None: no labels limit the token
         return "every node"
     return "nodes with " + ",".join(f"{key}={value}" for key, value in sorted(labels.items()))

@@ -62,7 +62,8 @@ def approve(
     review = output.run(lambda: _build_review(client, pending))
     _print_review(review, pending, everything=everything)
     # Nobody may sign payloads that were not shown. A batch for bare-metal machines is always shown in full.
-    if len(review.payloads) > PAYLOADS_SHOWN_MAX and not (everything or review.machines):
+    has_shown_all_payloads = everything or review.machines or len(review.payloads) <= PAYLOADS_SHOWN_MAX
+    if not has_shown_all_payloads:
         output.fail(
             f"the batch has {len(review.payloads)} payloads: read them all, with --full", code=output.EXIT_USAGE
         )
@@ -150,11 +151,11 @@ def _print_review(review: Review, pending: dict[str, Any], *, everything: bool) 
     approval = review.approval
     printable = partial(output.printable, keep="")  # a name must not fake a line of output
     tiers = sorted({tier for kind in review.kinds for tier in kind.destructive_tiers})
-    targets = (len(review.machines), "machine") if review.machines else (len(review.node_ids), "node")
+    count, noun = (len(review.machines), "machine") if review.machines else (len(review.node_ids), "node")
     output.note(f"You are asked to approve batch {printable(approval.batch_id)}.")
     output.note(f"  kind       {', '.join(kind.name for kind in review.kinds)}: {tier_names(tiers)}")
     output.note(
-        f"  commands   {approval.scope_size}, on {output.pluralize(*targets)} of {printable(review.trust_domain)}"
+        f"  commands   {approval.scope_size}, on {output.pluralize(count, noun)} of {printable(review.trust_domain)}"
     )
     if review.machines:
         for line in machine_review.describe(review.machines):
@@ -194,7 +195,7 @@ def _describe_pace(pending: dict[str, Any]) -> dict[str, str]:
     from bettercompute.text.quantities import format_duration
 
     pace = pending.get("pace")
-    if pace is None:
+    if pace is None:  # the control plane enforces no pace; with `stepwise`, the requester's CLI releases each step
         in_steps = f"in steps, paced by {pending['asked_by']} without limits: possibly all at once, and after failures"
         return {"sent": in_steps if pending["stepwise"] else "to all nodes at once"}
     failures = pace["max_failures"]

@@ -78,8 +78,7 @@ def propose(
     json: Json = False,
 ) -> None:
     """Propose a new approver set. Replacing a set needs signatures from its current approvers."""
-    # Exactly one of --nobody and --approver must be given.
-    if nobody == bool(approver):
+    if (nobody and approver) or not (nobody or approver):
         output.fail(
             "name the approvers: --approver NAME=FILE for each member of the new set, or --nobody",
             code=output.EXIT_USAGE,
@@ -87,7 +86,7 @@ def propose(
     body: dict[str, Any] = {
         "approvers": [_parse_approver(text) for text in approver or []],
         "threshold": threshold,
-        "tiers": [] if nobody else [_tier(name) for name in tier or TIERS],
+        "tiers": [] if nobody else [_parse_tier(name) for name in tier or TIERS],
         "unbatched_per_hour": unbatched_per_hour,
         "why": why,
     }
@@ -120,17 +119,17 @@ def sign(
         problem = "there is no current approver set" if current else "no approver set is proposed"
         output.fail(f"{problem}: `pki approvers propose` proposes one", code=output.EXIT_USAGE)
     private_key = approver_keys.read(key)
-    approvers = output.run(lambda: _build_set(target))
+    set_to_sign = output.run(lambda: _build_set(target))
     output.note(f"You are asked to sign the approver set of epoch {target['epoch']} of {sets['trust_domain']}.")
     if current:  # the API does not return the earlier sets, so there is nothing to compare it with
         output.note("  It replaces the earlier set on each node that still trusts one.")
-        output.note(f"  approvers: {', '.join(map(_name, target['approvers'])) or 'nobody'}")
+        output.note(f"  approvers: {', '.join(map(_name_with_key_id, target['approvers'])) or 'nobody'}")
     else:
         _print_change(sets["current"], target)
     _print_rules(target)
     _warn_of_risks(sets["current"], target)
     approver_keys.confirm("Sign this set?", yes=yes)
-    signature = signatures.sign(private_key, approvers.signing_input(trust_domain=sets["trust_domain"]))
+    signature = signatures.sign(private_key, set_to_sign.signing_input(trust_domain=sets["trust_domain"]))
     body = {"epoch": target["epoch"], "signature": base64.b64encode(signature.SerializeToString()).decode()}
     _print_sets(output.run(lambda: client.post("/v1/approvers/signatures", body)), json=json)
 
@@ -160,7 +159,7 @@ def _print_set(approver_set: dict[str, Any]) -> None:
     output.print_facts(
         {
             "set": f"epoch {approver_set['epoch']}, {approver_set['state']}",
-            "approvers": ", ".join(_name(approver) for approver in approver_set["approvers"]) or "nobody",
+            "approvers": ", ".join(_name_with_key_id(approver) for approver in approver_set["approvers"]) or "nobody",
             "threshold": approver_set["threshold"] or None,
             "approve": tier_names(approver_set["tiers"]),
             "unbatched": f"{approver_set['unbatched_per_hour']} per hour per node"
@@ -175,8 +174,10 @@ def _print_set(approver_set: dict[str, Any]) -> None:
 
 def _print_change(before: dict[str, Any] | None, after: dict[str, Any]) -> None:
     """Print the approvers that the proposed set adds, removes and keeps."""
-    old_names = {} if before is None else {approver["kid"]: _name(approver) for approver in before["approvers"]}
-    new_names = {approver["kid"]: _name(approver) for approver in after["approvers"]}
+    old_names = (
+        {} if before is None else {approver["kid"]: _name_with_key_id(approver) for approver in before["approvers"]}
+    )
+    new_names = {approver["kid"]: _name_with_key_id(approver) for approver in after["approvers"]}
     output.note(f"  added:   {', '.join(name for kid, name in new_names.items() if kid not in old_names) or 'nobody'}")
     output.note(f"  removed: {', '.join(name for kid, name in old_names.items() if kid not in new_names) or 'nobody'}")
     output.note(f"  kept:    {', '.join(name for kid, name in new_names.items() if kid in old_names) or 'nobody'}")
@@ -219,7 +220,7 @@ def _build_set(fields: dict[str, Any]) -> Any:
     keys = [base64.b64decode(approver["public_key"]) for approver in fields["approvers"]]
     for approver, spki in zip(fields["approvers"], keys, strict=True):
         if _kid_of(spki) != approver["kid"]:
-            output.fail(f"the key of {_name(approver)} does not match its key id", code=output.EXIT_USAGE)
+            output.fail(f"the key of {_name_with_key_id(approver)} does not match its key id", code=output.EXIT_USAGE)
     if not keys:
         return quorum.ApproverSet(epoch=fields["epoch"], keys=(), threshold=0, tiers=())
     return quorum.make_approver_set(
@@ -238,13 +239,13 @@ def _parse_approver(text: str) -> dict[str, str]:
     return {"name": name, "public_key": base64.b64encode(approver_keys.read_public(Path(file))).decode()}
 
 
-def _tier(name: str) -> int:
+def _parse_tier(name: str) -> int:
     if name not in TIERS:
         output.fail(f"--tier {name!r}: choose from {', '.join(TIERS)}", code=output.EXIT_USAGE)
     return TIERS[name]
 
 
-def _name(approver: dict[str, Any]) -> str:
+def _name_with_key_id(approver: dict[str, Any]) -> str:
     kid = approver["kid"][:KID_CHARACTERS]
     name = output.printable(approver["name"], keep="")  # a name must not fake a line of output
     return f"{name} ({kid})" if name else kid

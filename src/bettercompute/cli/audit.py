@@ -77,10 +77,12 @@ def audit(
     period = _parse_period(since=since, until=until)
     filters: dict[str, Any] = {"actor": actor, "action": action, **period}
     if oldest_first:
-        filters["target"] = [f"node/{node}" for node in nodes] or target
+        filters["target"] = [f"node/{node_id}" for node_id in nodes] if nodes else target
         found = output.each(audit_feed.entries(client, filters, after=after, cursor_file=cursor_file, follow=follow))
     else:
-        entries = _of_nodes(client, nodes, filters) if nodes else client.pages("/v1/audit", target=target, **filters)
+        entries = (
+            _entries_of_nodes(client, nodes, filters) if nodes else client.pages("/v1/audit", target=target, **filters)
+        )
         prints_all = (json or csv) and limit is None
         found = islice(output.each(entries), None if prints_all else (limit or SHOWN))
     if json:
@@ -153,7 +155,7 @@ def _node_names(texts: Sequence[str]) -> list[str]:
     return nodes
 
 
-def _of_nodes(client: ApiClient, nodes: Sequence[str], filters: dict[str, Any]) -> Iterator[Any]:
+def _entries_of_nodes(client: ApiClient, nodes: Sequence[str], filters: dict[str, Any]) -> Iterator[Any]:
     """Yield the audit entries of the nodes, the newest first. An entry about several of the nodes comes only once."""
     logs = []
     for node in nodes:
@@ -161,7 +163,8 @@ def _of_nodes(client: ApiClient, nodes: Sequence[str], filters: dict[str, Any]) 
         if (newest := next(entries, None)) is None:
             _note_if_unknown(client, node)
         else:
-            logs.append(chain([newest], entries))
+            logs.append(chain([newest], entries))  # put back the entry that was taken to see if there is any
+    # The ids sort by time, so the copies of one entry are neighbours after the merge.
     newest_first = heapq.merge(*logs, key=itemgetter("id"), reverse=True)
     for _, duplicates in groupby(newest_first, key=itemgetter("id")):
         yield next(duplicates)

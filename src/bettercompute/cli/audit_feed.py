@@ -46,6 +46,7 @@ def entries(
     # The first request is not retried, because the API's address may be wrong.
     page = client.get("/v1/audit/feed", **filters, after=after, from_now=from_now or None, limit=PAGE_ROWS)
     while True:
+        # The caller prints the page while this block is suspended. Only after that does the cursor move.
         with _uninterrupted() if cursor_file else contextlib.nullcontext():
             yield from page["items"]
             sys.stdout.flush()

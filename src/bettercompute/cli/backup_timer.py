@@ -48,7 +48,7 @@ def check_folder(folder: Path, *, user: str) -> None:
         problem = f"the service may not write below {top}: name a folder such as /var/backups/better-compute"
     elif file := next((path for path in folder.parents if path.is_file()), None):
         problem = f"{file} is a file: name another folder"
-    elif user and (closed := _closed_parent(folder, user=user)):
+    elif user and (closed := _inaccessible_parent(folder, user=user)):
         problem = f"{user} cannot enter {closed}: run `chmod o+x {shlex.quote(str(closed))}`, or name another folder"
     elif not folder.exists():  # `install` creates it
         return
@@ -67,6 +67,7 @@ def check_folder(folder: Path, *, user: str) -> None:
 def install(name: str, paths: units.ServicePaths, *, module: str, folder: Path, user: str) -> list[Path]:
     """Create the folder, write the timer and its service, and return their files."""
     command = [module, "db", "backup", "--keep", str(KEPT), str(folder)]
+    # The first line is a comment too, but it stays: it tells the operator how to customize the unit.
     header, *lines = units.unit(name, paths, command=command, unit_name=SERVICE).splitlines()
     text = "\n".join([header, *(line for line in lines if not _DROPPED_LINE.match(line))]).rstrip() + "\n"
     # Order the backup after the server, which owns the embedded database.
@@ -90,7 +91,7 @@ def _protected_parent(folder: Path) -> str | None:
     return next((top for top in _PROTECTED if folder.resolve().is_relative_to(top)), None)
 
 
-def _closed_parent(folder: Path, *, user: str) -> Path | None:
+def _inaccessible_parent(folder: Path, *, user: str) -> Path | None:
     """Return the first folder on the way to this one that the user cannot enter."""
     # Check the parents of both the resolved path and the given one, from the root down.
     parents = dict.fromkeys([*reversed(folder.resolve().parents), *reversed(folder.parents)])

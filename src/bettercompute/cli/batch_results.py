@@ -41,14 +41,14 @@ class BatchResults:
 
     def whole(self) -> Iterator[_Command]:
         """Yield every command with all its fields."""
-        return self._listed()
+        return self._download()
 
     def unsuccessful(self) -> Iterator[_Command]:
         """Yield the commands that have not succeeded."""
         if len(self.succeeded) == len(self.node_by_command):
             return
         try:
-            yield from self._listed(state=_NOT_SUCCEEDED)
+            yield from self._download(state=_NOT_SUCCEEDED)
         except Refused as refusal:
             if refusal.reason != Reason.BAD_REQUEST:  # an older control plane filters by only one state
                 raise
@@ -60,7 +60,7 @@ class BatchResults:
             return self.whole()
         downloaded: list[_Command] = []
         filled_rows = 0
-        for command in self._listed(limit=ROWS_MAX):
+        for command in self._download(limit=ROWS_MAX):
             downloaded.append(command)
             filled_rows += bool(command["result"])
             if filled_rows == ROWS_MAX:
@@ -83,7 +83,7 @@ class BatchResults:
         for group in self._output_groups():
             if group["state"] != "succeeded":
                 continue
-            # A group names only its first few nodes.
+            # A group names only its first few nodes. Request the others, unless the group has all nodes of the run.
             node_ids = group["first_nodes"]
             if group["count"] == len(self.node_by_command):
                 node_ids = self.node_by_command.values()
@@ -95,7 +95,7 @@ class BatchResults:
     def _output_groups(self) -> list[dict[str, Any]]:
         """Return the run's commands in groups of equal output. Empty: too many groups, or the API cannot group them."""
         # Large results take several requests to compare. Each response says how many are left.
-        left_before = math.inf
+        not_compared_before = math.inf
         while True:
             try:
                 answer = self._get(path_of("batches", self.batch_id, "groups"), limit=_GROUPS_MAX)
@@ -104,11 +104,11 @@ class BatchResults:
                     raise
                 return []
             # Give up if there are more groups than the limit, or if this request compared no further results.
-            if answer["more_outputs"] or answer["not_compared"] >= left_before:
+            if answer["more_outputs"] or answer["not_compared"] >= not_compared_before:
                 return []
             if not answer["not_compared"]:
                 return list(answer["outputs"])
-            left_before = answer["not_compared"]
+            not_compared_before = answer["not_compared"]
 
     def _stand_in_success(self, command_id: str) -> _Command:
         """Return a stand-in for a command that succeeded, built without a request and without its `result`."""
@@ -122,7 +122,7 @@ class BatchResults:
             return self.whole()
         return (by_id[command_id] for command_id in sorted(by_id))
 
-    def _listed(self, *, limit: int = PAGE_ROWS, state: str | None = None) -> Iterator[_Command]:
+    def _download(self, *, limit: int = PAGE_ROWS, state: str | None = None) -> Iterator[_Command]:
         """Yield the commands to read, page by page. `limit` is the size of a page."""
         if not self.node_by_command:
             return

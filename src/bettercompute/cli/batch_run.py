@@ -58,6 +58,7 @@ class Run:
     """How many commands the batch is known to have."""
     failed: int = 0
     cursor: str | None = None
+    """Where the next poll of the batch's progress resumes. `cli.run` sends it as `since`."""
     gives_up_at: float = 0.0
     """When to stop waiting for results, on the monotonic clock."""
     sends_from: float = 0.0
@@ -65,7 +66,10 @@ class Run:
     not_asked: list[str] = field(default_factory=list)
     """Nodes that have not been started yet."""
     held: dict[str, str] = field(default_factory=dict)
-    """Maps each node to its held command: one created up front for approval, to be released in a later step."""
+    """Maps each node to its held command: one created up front for approval, to be released in a later step.
+
+    Released commands stay listed, so it is empty only for a run without held commands. See `not_asked` for the rest.
+    """
     approval: str = ""
     """`waiting`, `approved`, `refused` or `expired`; empty: no approval is needed."""
     needs_approval: bool = False
@@ -150,7 +154,7 @@ def take_step(client: ApiClient, body: dict[str, Any], run: Run, rolling: Rollin
         return
     nodes = run.not_asked[:free_slots]
     if run.held:
-        is_released = _release(client, run, nodes)
+        is_released = _release_held_commands(client, run, nodes)
         if not is_released:
             return
     else:
@@ -169,7 +173,7 @@ def _create_commands(client: ApiClient, body: dict[str, Any], run: Run, nodes: l
     run.add(client.post("/v1/commands", step))
 
 
-def _release(client: ApiClient, run: Run, nodes: list[str]) -> bool:
+def _release_held_commands(client: ApiClient, run: Run, nodes: list[str]) -> bool:
     """Release the commands of these nodes. Return False if the run is not approved (yet)."""
     commands = {run.held[node]: node for node in nodes}
     path = path_of("batches", run.batch_id, "steps")

@@ -63,6 +63,7 @@ def main() -> None:
         launcher.note_error(started, redacted(f"{type(error).__name__}: {error}"))
         raise
     # systemd does not restart after exit code 2, but an unconfirmed upgrade needs a restart to roll back.
+    # `on_trial` looks again, because the upgrade may have been confirmed while the daemon ran.
     sys.exit(EXIT_FAILED if code == EXIT_USAGE and launcher.on_trial(started) else code)
 
 
@@ -108,8 +109,9 @@ def node(options: argparse.Namespace) -> int:
     world = system_world()
     started = options.started
     set_up(config.log)
-    # Without a launcher (`started` is None), the daemon cannot switch to another release.
-    releases = started and Releases(config.state_dir, started, config_path=options.config, clock=world.clock)
+    releases = None  # without a launcher, the daemon cannot switch to another release
+    if started is not None:
+        releases = Releases(config.state_dir, started, config_path=options.config, clock=world.clock)
     parts = NodeParts(
         world=world,
         config=CurrentConfig(config),
@@ -274,7 +276,7 @@ def install_unit(options: argparse.Namespace) -> int:
         proxy_ca_file=options.proxy_ca_file,
     )
     text = units.unit("bcd", paths, command=["bettercompute.cli.bcd", "node"])
-    existing = units.installed("bcd", paths)
+    existing = units.installed("bcd", paths)  # before this run: a first installation still has to join
     written = units.install("bcd", paths, {"bcd": text})
     if unwritten_settings := choices.write():
         _note(f"warning: {paths.config} has settings and is kept: write into it {'; '.join(unwritten_settings)}")

@@ -68,11 +68,11 @@ _WORD: Final = re.compile(
     r"|[A-Za-z]{2,64}(?:-[A-Za-z]{2,64})+(?![^\W_])|[^\W_]+"
 )
 # Short numbers, parts of made-up addresses, quantities and the kernel's names of devices.
-_NEUTRAL: Final = re.compile(
+_NEUTRAL_WORD: Final = re.compile(
     r"\d{1,7}|[0-9a-f]{1,4}|0x[0-9a-f]{1,8}|\d{1,5}(m?s|[mhd]|[kmgt]i?b)|nvme[\dnp]{1,6}|en[ops]\d[\dsfnp]{0,8}"
 )
 # How the kernel and NVIDIA's driver name the parts and the faults of hardware.
-_OF_HARDWARE: Final = re.compile(
+_HARDWARE_WORD: Final = re.compile(
     r"(GPU|CPU|MC|DIMM|GSP|ata|mlx)\d{1,3}|FLR|AER|DPC|DMAR?|PASID|PTE|TLP|MCE|APEI|GHES|RPC|SrcID|Chan|AMD-Vi|pcieport"
     r"|Bad(TLP|DLLP)|RxErr|CmpltTO|UnsupReq|Non-Fatal|(Un)?[Cc]orrect(ed|able)|Requester|Receiver|Transmitter|syndrome"
     r"|D3(hot|cold)|RMRR|CSTS|IOTLB|ASPM|ACSViol|MalfTLP|SDES|NMI|RIP|TSC|MSI-X|[Ii]naccessible|ineligible|(?i:lockup)"
@@ -103,9 +103,10 @@ class BundleRedactor:
 
     def add_passwords(self, text: str) -> None:
         """Find the passwords in a setting or an environment file, and register them for removal from the bundle."""
-        for found in _PASSWORD.findall(text):
-            self._anonymizer.add_secret("".join(found))
-            self._anonymizer.add_secret(unquote("".join(found)))
+        for groups in _PASSWORD.findall(text):
+            password = "".join(groups)  # only one of the groups has matched
+            self._anonymizer.add_secret(password)
+            self._anonymizer.add_secret(unquote(password))
 
     def settings(self, value: Any, key: str = "") -> Any:
         """Return a parsed configuration file with only the values that are known to be safe."""
@@ -121,9 +122,9 @@ class BundleRedactor:
     def learn(self, content: Any) -> None:
         """Find the identifiers in a log or in decoded JSON."""
         if isinstance(content, str):
-            for _, host, _, message in _entries(content):
+            for _, host, _, message in _log_entries(content):
                 self.add_name(host)
-                # In a list, a plain message is read as JSON, and not as a log again.
+                # Wrap a plain message in a list. As a bare string it would be parsed as a log again, endlessly.
                 self.learn([message] if isinstance(message, str) else message)
             return
         self._anonymizer.learn(content)
@@ -134,7 +135,7 @@ class BundleRedactor:
     def log(self, text: str) -> str:
         """Return a log in journalctl's `short-iso` format, filtered."""
         lines = []
-        for time, host, program, message in _entries(text):
+        for time, host, program, message in _log_entries(text):
             shown = self.text(message) if isinstance(message, str) else json.dumps(self.json(message))
             lines.append(f"{time} {self.text(host)} {self.text(program)}: {shown}\n" if time else f"{shown}\n")
         return "".join(lines)
@@ -173,7 +174,7 @@ class BundleRedactor:
 
 
 def _is_safe(word: str) -> bool:
-    if word.lower() in _vocabulary() or _NEUTRAL.fullmatch(word.lower()) or _OF_HARDWARE.fullmatch(word):
+    if word.lower() in _vocabulary() or _NEUTRAL_WORD.fullmatch(word.lower()) or _HARDWARE_WORD.fullmatch(word):
         return True
     parts = re.findall(r"[A-Z]?[a-z]+", word) if _CAMEL_CASE.fullmatch(word) else []
     return bool(parts) and all(part.lower() in _vocabulary() for part in parts)
@@ -188,7 +189,7 @@ def _vocabulary() -> frozenset[str]:
     return frozenset(compounds | {word for compound in compounds for word in compound.split("-")})
 
 
-def _entries(log: str) -> Iterator[tuple[str, str, str, str | Mapping[str, Any]]]:
+def _log_entries(log: str) -> Iterator[tuple[str, str, str, str | Mapping[str, Any]]]:
     """Yield the time, the host, the program and the message of each line. A message in JSON is decoded.
 
     The first three are empty for a line that is not in journalctl's format.
@@ -210,7 +211,9 @@ def _entries(log: str) -> Iterator[tuple[str, str, str, str | Mapping[str, Any]]
 
 def _is_shallow(value: Any, depth: int) -> bool:
     """Return whether decoded JSON has at most `depth` levels."""
-    items = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
+    if not isinstance(value, dict | list):
+        return depth > 0
+    items = value.values() if isinstance(value, dict) else value
     return depth > 0 and all(_is_shallow(item, depth - 1) for item in items)
 
 

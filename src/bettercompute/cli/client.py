@@ -241,9 +241,8 @@ class ApiClient:
                     if not isinstance(outcome, _Failure):
                         return self._read_answer(outcome)
                     failure = outcome
-                    may_have_been_applied = earlier_may_have_been_applied or (
-                        is_change and failure.may_have_been_applied
-                    )
+                    this_may_have_been_applied = is_change and failure.may_have_been_applied
+                    may_have_been_applied = earlier_may_have_been_applied or this_may_have_been_applied
                 is_first_failure = retry_pauses is None
                 if retry_pauses is None:
                     # Start the retry period only now, because a first attempt that timed out would have used it up.
@@ -263,6 +262,7 @@ class ApiClient:
         raise _with_warning(failure.error) if may_have_been_applied else failure.error
 
     def _attempt(self, method: str, path: str, **options: Any) -> HttpResponse | _Failure:
+        """Send a write once. Return the successful response, or how the attempt has failed."""
         try:
             answer = self._send(method, path, **options)
         except HttpError as cause:
@@ -271,7 +271,7 @@ class ApiClient:
             self._has_reached_api |= was_sent
             # Fail at once if this CLI command has never reached the API. Otherwise it may be half done, so retry.
             is_temporary = isinstance(error, Unavailable) and self._has_reached_api
-            # TLS can also fail after the request has arrived.
+            # A TLS error is not temporary, but it too can occur after the request has arrived.
             may_have_been_applied = was_sent and (is_temporary or self.address.startswith("https:"))
             return _Failure(error, is_temporary=is_temporary, may_have_been_applied=may_have_been_applied)
         if answer.is_success:

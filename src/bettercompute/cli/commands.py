@@ -132,9 +132,9 @@ def show(command_id: str, api: Api = None, json: Json = False) -> None:
     if command.get("withheld"):
         output.note("only a token that may run this script can see it and its output: `api-tokens create --help`")
     elif command["kind"] in script_payload.KINDS and command["result"] is not None:
-        _print_streams(command)
+        _print_output_from_result(command)
     else:
-        _print_output(client, command["id"])
+        _download_and_print_output(client, command["id"])
     if command["state"] == "pending" or command["overdue"]:
         output.note(f"what it waits for: better-compute commands why {command['id']}")
 
@@ -157,7 +157,7 @@ def _describe_payload(command: dict[str, Any]) -> dict[str, str]:
     return {"payload": json_module.dumps(command["payload"], ensure_ascii=False)} if command["payload"] else {}
 
 
-def _print_streams(command: dict[str, Any]) -> None:
+def _print_output_from_result(command: dict[str, Any]) -> None:
     """Print what a script wrote, each stream under its name."""
     for title, name in (("Output", "stdout"), ("Standard error", "stderr")):
         stream = stream_of(command, name)
@@ -168,7 +168,7 @@ def _print_streams(command: dict[str, Any]) -> None:
             output.print_output(stream.data.decode(errors="replace").removesuffix("\n") + "\n")
 
 
-def _print_output(client: ApiClient, command_id: str) -> None:
+def _download_and_print_output(client: ApiClient, command_id: str) -> None:
     """Print the output that is currently stored for a command."""
     decoder = codecs.getincrementaldecoder("utf-8")("replace")  # a character may be split between two chunks
     path = path_of("commands", command_id, "output")
