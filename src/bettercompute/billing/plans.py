@@ -139,7 +139,7 @@ def check_switch(entry: messages.InstanceSpec, plan: Plan, *, present: Plan | No
     # The provider may have put the instance on another network than its current plan names. That must not prevent an
     # upgrade, so the new plan may name either of the two networks.
     keeps_network = plan.network == entry.networks[0].name or (present is not None and plan.network == present.network)
-    # A private-only instance has no address of any plan's network, so it can take any plan.
+    # A private-only instance has no address of any plan's network, so the new plan may name any network.
     has_no_plan_address = entry.private_only and entry.networks[0].nat
     if not (keeps_network or has_no_plan_address):
         raise _refuse_switch(
