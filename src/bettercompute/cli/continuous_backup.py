@@ -104,7 +104,8 @@ def enable(
     # Read the retention again: without --keep-days, `enable` may have adopted a longer one from the target.
     days, _ = output.run(lambda: settings.last_retention_and_interval(load(config)))
     signer = output.run(lambda: settings.signer(load(config)))
-    if (backup_status := output.run(lambda: settings.read_status(load(config)))) and backup_status.conflict:
+    backup_status = output.run(lambda: settings.read_status(load(config)))
+    if backup_status and backup_status.conflict:
         output.note(f"warning: {backup_status.conflict}: see `better-compute doctor db.continuous-backup`")
     if backup_status and backup_status.lost_keys:
         output.note(f"warning: the key folder has lost {backup_status.lost_keys}, so no old backup expires")
@@ -145,26 +146,34 @@ def status(
     from bettercompute.services.doctor.database import evaluate_archive
     from bettercompute.services.doctor.finding import Level
 
-    loaded = output.run(lambda: load(config))
-    if (chosen := output.run(lambda: settings.read(loaded))) is None:
+    server_config = output.run(lambda: load(config))
+    if (chosen := output.run(lambda: settings.read(server_config))) is None:
         output.fail("the continuous backup is off: `better-compute db continuous enable TARGET` turns it on")
-    finding = evaluate_archive(output.run(lambda: settings.read_status(loaded)), now_ms=time.time_ns() // 1_000_000)
+    finding = evaluate_archive(
+        output.run(lambda: settings.read_status(server_config)), now_ms=time.time_ns() // 1_000_000
+    )
     target = DamageDetectingTarget(
         open_target(chosen.target, region=chosen.region, login=chosen.login), note=output.note
     )
-    server = settings.server_name(loaded)
-    facts = {"target": chosen.target, "server": server, "signer": settings.signer(loaded), "state": finding.sentence}
+    server = settings.server_name(server_config)
+    facts = {
+        "target": chosen.target,
+        "server": server,
+        "signer": settings.signer(server_config),
+        "state": finding.sentence,
+    }
     if not json:  # print these before reading the target, which may be down
         kept = output.pluralize(chosen.keep_days, "day")
         output.print_facts({**facts, "recovery key": chosen.recovery_key or "none", "kept for": kept})
     catalog = output.run(lambda: asyncio.run(read_catalog(target, server=server)))
+    # The target has just served the catalog, so it is reachable, and a later failure is retried for longer.
     reader = RetryingTarget(target, note=output.note, has_answered=True)
     faults = output.run(lambda: asyncio.run(find_file_faults(reader, catalog, reads_all=verify, note=output.note)))
     live = [history for history in histories_of(catalog) if not history.is_abandoned]
     spans = [format_time_span(*span) for history in live for span in history.spans()]
     if json:
-        more = {"recovery_key": chosen.recovery_key, "keep_days": chosen.keep_days}
-        output.print_json({**facts, **more, "restorable": spans, "faults": faults})
+        key_and_retention = {"recovery_key": chosen.recovery_key, "keep_days": chosen.keep_days}
+        output.print_json({**facts, **key_and_retention, "restorable": spans, "faults": faults})
     else:
         exception = ", except for the times that need the files below" if faults else ""
         for span in spans:
@@ -172,7 +181,7 @@ def status(
     for fault in faults:
         output.print_error(fault)
     if faults:
-        output.run(lambda: settings.record_fault(loaded, faults[-1]))
+        output.run(lambda: settings.record_fault(server_config, faults[-1]))
         output.note("`serve` now makes a new base backup if the newest needs such a file: find out what changed it")
     if finding.level is Level.FAILED and not json:
         output.note(finding.cure)
@@ -241,6 +250,8 @@ def list_histories(
 
 
 def _facts_of(history: dict[str, Any]) -> dict[str, object]:
+    """Return the labelled lines that `list` prints for one result of `histories.describe`."""
+
     def span(times: dict[str, str]) -> str:
         return f"{times['from']} to {times['to']}"
 
@@ -286,7 +297,7 @@ def verify(
     restore_options = RestoreOptions(
         until_ms=until_ms, occurrence=_checked_occurrence(occurrence, until), history=history or "", signer=signer_key
     )
-    job = _job(target, restore_options, region=region, login_file=login_file, key_files=recovery_key)
+    job = _restore_job(target, restore_options, region=region, login_file=login_file, key_files=recovery_key)
     with contextlib.redirect_stdout(sys.stderr):
         report = output.run(lambda: restoring.verify(job))
     if json:
@@ -335,7 +346,7 @@ def restore(
         raise typer.BadParameter("--failed-at is for a restore to the end: leave it or --until out")
     interrupt_by_signals()
     now = datetime.now().astimezone()
-    loaded = output.run(lambda: load(config))
+    server_config = output.run(lambda: load(config))
     restore_options = RestoreOptions(
         until_ms=_parse_time_ms(until, now=now),
         occurrence=_checked_occurrence(occurrence, until),
@@ -343,22 +354,23 @@ def restore(
         server=server or "",
         signer=_parse_signer(signer, target=target),
     )
-    job = _job(target, restore_options, region=region, login_file=login_file, key_files=recovery_key)
+    job = _restore_job(target, restore_options, region=region, login_file=login_file, key_files=recovery_key)
     failed_ms = _parse_time_ms(failed_at, now=now)
     now_ms = round(now.timestamp() * 1000)
     with contextlib.redirect_stdout(sys.stderr):
         restored = output.run(
-            lambda: restoring.restore(loaded, job, failed_ms=failed_ms, replace=replace, now_ms=now_ms)
+            lambda: restoring.restore(server_config, job, failed_ms=failed_ms, replace=replace, now_ms=now_ms)
         )
     print_restored(restored, config, json=json, is_latest=until is None)
-    old_config = loaded.state_path / restoring.SAVED_CONFIGURATION
-    if old_config.exists() and (config is None or old_config.read_bytes() != config.read_bytes()):
-        output.note(f"the old server had another configuration, which is in {old_config}")
+    old_config_file = server_config.state_path / restoring.SAVED_CONFIGURATION
+    if old_config_file.exists() and (config is None or old_config_file.read_bytes() != config.read_bytes()):
+        output.note(f"the old server had another configuration, which is in {old_config_file}")
         with contextlib.suppress(Refused):  # it may name files that are not here yet
-            if (old := load(old_config)).state_path != loaded.state_path or old.pki_path != loaded.pki_path:
+            old_config = load(old_config_file)
+            if old_config.state_path != server_config.state_path or old_config.pki_path != server_config.pki_path:
                 fix = "unless this is a drill, run this restore again with that file as --config"
                 output.note(f"warning: its state_dir or pki.dir is not where this restore has put the data: {fix}")
-    if output.run(lambda: settings.read(loaded)) is None:
+    if output.run(lambda: settings.read(server_config)) is None:
         output.note("the continuous backup is off here: unless this is a drill, run `db continuous enable` again")
 
 
@@ -370,7 +382,7 @@ def _retrying_target(target: str, *, region: str, login_file: Path | None) -> Ta
     return RetryingTarget(DamageDetectingTarget(opened, note=output.note), note=output.note)
 
 
-def _job(
+def _restore_job(
     target: str, options: RestoreOptions, *, region: str, login_file: Path | None, key_files: list[Path] | None
 ) -> Job:
     """Return the inputs of a restore or a verification."""

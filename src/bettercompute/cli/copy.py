@@ -125,23 +125,25 @@ def _check_places(sources: Sequence[Place], target: Place) -> None:
         raise refuse(
             Reason.BAD_REQUEST, "cp cannot copy streams: use `better-compute exec NODE -- cat FILE`, or `-- tee FILE`"
         )
-    if named := next((place.node for place in (*sources, target) if "@" in place.node), None):
-        raise refuse(Reason.BAD_REQUEST, f"cp takes no user, as in {named}: write --user {named.partition('@')[0]}")
-    if several := next((source.node for source in sources if _is_list(source.node)), None):
+    for place in (*sources, target):
+        user, at_sign, _ = place.node.partition("@")
+        if at_sign:
+            raise refuse(Reason.BAD_REQUEST, f"cp takes no user, as in {place.node}: write --user {user}")
+    if node_list := next((source.node for source in sources if _is_node_list(source.node)), None):
         raise refuse(
-            Reason.BAD_REQUEST, f"a download takes one node, not {several}: copy from each into a folder of its own"
+            Reason.BAD_REQUEST, f"a download takes one node, not {node_list}: copy from each into a folder of its own"
         )
     names = [copied_name(source.path) for source in sources]
     if duplicates := [name for name, count in Counter(names).items() if name and count > 1]:
         raise refuse(Reason.BAD_REQUEST, f"several sources are named {duplicates[0]}: copy each to a name of its own")
 
 
-def _is_list(nodes: str) -> bool:
+def _is_node_list(nodes: str) -> bool:
     return "," in nodes or "[" in nodes
 
 
 def _read_places(options: argparse.Namespace) -> tuple[list[Place], Place, _Selection | None]:
-    """Return the sources, the target, and the target's nodes unless it is a plain NODE:PATH."""
+    """Return the sources, the target, and the selection of nodes. That is None for a copy to or from one node."""
     words, names, selector = list(options.words), list(options.node), options.selector
     node_option_count = [bool(names), selector is not None, options.all].count(True)
     if node_option_count > 1:
@@ -153,8 +155,9 @@ def _read_places(options: argparse.Namespace) -> tuple[list[Place], Place, _Sele
         if options.dry_run and not target.node:
             raise refuse(Reason.BAD_REQUEST, "--dry-run lists the nodes of an upload: write NODE:PATH as the target")
         # Only the upload to many nodes has a dry run, so it also serves a dry run for one node.
-        uploads_to_many = options.dry_run or _is_list(target.node)
-        return sources, target, _Selection([target.node], selector=None) if uploads_to_many else None
+        uploads_to_many = options.dry_run or _is_node_list(target.node)
+        selection = _Selection([target.node], selector=None) if uploads_to_many else None
+        return sources, target, selection
     # The path on the nodes is either a last argument `:PATH`, or a suffix of --selector or of the last --node.
     if len(words) > 1 and words[-1].startswith(":"):
         path = words.pop()[1:]

@@ -57,7 +57,8 @@ class Dialogue:
     def __init__(self, tunnel: ClientTunnel) -> None:
         self._tunnel = tunnel
         self._loop = asyncio.get_running_loop()
-        self._unsent, self._unread = bytearray(), b""
+        self._unsent = bytearray()
+        self._unread = b""
         self._written = 0
         # `relay` fills `_arrived` in the event loop, and `_receive` empties it in the blocking thread.
         self._arrived: list[memoryview] = []
@@ -113,7 +114,7 @@ class Dialogue:
         return match.groups()
 
     async def relay(self, on_errors: Callable[[bytes], None]) -> Closed:
-        """Receive until the tunnel is closed, and return its closing frame."""
+        """Queue the script's output for `read`, and pass its errors to `on_errors`. Return the closing frame."""
         try:
             while not isinstance(frame := await self._tunnel.receive(), Closed):
                 # Channel 0 is standard output. Any other channel is standard error.
@@ -149,7 +150,7 @@ class Dialogue:
             arrived, self._arrived = self._arrived, []
         if not arrived:
             raise _ScriptEndedError
-        if len(arrived) >= _BUFFERED_FRAMES:
+        if len(arrived) >= _BUFFERED_FRAMES:  # `_arrived` was full, so `relay` has paused
             self._loop.call_soon_threadsafe(self._has_space.set)
         return b"".join(arrived)
 

@@ -105,7 +105,10 @@ def download(
     resolved = Path(os.path.realpath(target))
     if target.endswith("/") and not resolved.is_dir():
         raise refuse(Reason.BAD_REQUEST, f"there is no directory {target} here")
-    folder, name = (resolved, copied_name(source)) if resolved.is_dir() else (resolved.parent, resolved.name)
+    if resolved.is_dir():
+        folder, name = resolved, copied_name(source)
+    else:
+        folder, name = resolved.parent, resolved.name
     if not folder.is_dir():
         raise refuse(Reason.BAD_REQUEST, f"there is no directory {folder} here")
     request = script_request(SCRIPT, source, "recursive" if recursive else "", root=root, why=why, user=user)
@@ -126,7 +129,7 @@ def download(
             progress.clear()
             for line in [*messages.lines(), *receiver.notes]:
                 say(line)
-        if (scratch / "data").exists():
+        if (scratch / "data").exists():  # it is missing if the source is one file, which the target already has
             place(scratch / "data", folder / name, modes=receiver.modes)
         if preserve:
             apply_stamps(folder / name, receiver.stamps)
@@ -154,6 +157,7 @@ class _Receiver:
         self._new_checksum: Callable[[], Checksum] = hashlib.sha256
         self._arrived: list[_RemoteFile] = []
         self.modes: dict[Path, int] = {}
+        """The mode of each path under `data` before the umask, in case `place` must create it again."""
         self.stamps: list[Stamp] = []
         """The mode and modification time of each file on the node, for `preserve`."""
         self.notes: list[str] = []
@@ -185,7 +189,7 @@ class _Receiver:
         received: list[str] = []
         for name in names:
             file = self._status(dialogue, name)
-            if file is None:
+            if file is None:  # gone or unreadable: leave it to tar, which reports what it cannot read
                 continue
             was_read = self._receive_file(dialogue, file)
             if was_read:
@@ -326,8 +330,10 @@ class _Section(io.RawIOBase):
                 self._dialogue.unread(after)
             else:
                 # The chunk may end with the start of the boundary. That is rare, and only then are bytes copied.
-                overlap = next(n for n in reversed(range(len(self._boundary))) if chunk.endswith(self._boundary[:n]))
-                chunk, self._held_back = chunk[: len(chunk) - overlap], self._boundary[:overlap]
+                longest_first = reversed(range(len(self._boundary)))
+                overlap = next(length for length in longest_first if chunk.endswith(self._boundary[:length]))
+                self._held_back = self._boundary[:overlap]
+                chunk = chunk[: len(chunk) - overlap]
         self._checksum.update(chunk)
         self._count(len(chunk))
         return chunk
@@ -345,6 +351,7 @@ class _Section(io.RawIOBase):
         """Read to the end, and return whether the program succeeded. Raises `CopyFailed` for a wrong checksum."""
         while self.next_piece():
             pass
+        # The script's `send` writes `BOUNDARY EXIT_CODE` after the data, and then the checksum of data and that line.
         [exit_code] = self._dialogue.answer(r" (\d+)")
         self._checksum.update(b"%s %s\n" % (self._boundary, exit_code.encode()))
         if self._dialogue.answer(CHECKSUM) != (self._checksum.hexdigest(),):
@@ -364,9 +371,9 @@ def _readable_size(path: Path) -> int | None:
 def _write_with_holes(file: IO[bytes], data: bytes) -> None:
     """Write data, but seek over blocks of zeros, because a shell on the node cannot say where the holes are."""
     position = file.tell()
-    # The offset in `data` of the first block boundary of the file. The loop starts one block before it.
-    first = -position % len(_ZEROS)
-    for start in range(first - len(_ZEROS), len(data), len(_ZEROS)):
+    # `data` may begin in the middle of one of the file's blocks. The loop then starts with the rest of that block.
+    first_aligned_offset = -position % len(_ZEROS)
+    for start in range(first_aligned_offset - len(_ZEROS), len(data), len(_ZEROS)):
         block = data[max(start, 0) : start + len(_ZEROS)]
         is_all_zeros = _ZEROS.startswith(block)
         if not is_all_zeros:

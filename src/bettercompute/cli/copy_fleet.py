@@ -35,7 +35,7 @@ class _Outcome:
     """How a copy ended. It lacks the node's name, so that equal outcomes share a line."""
 
     has_failed: bool
-    has_answered: bool
+    was_reached: bool
     """False: the tunnel to the node was refused or lost."""
     lines: tuple[str, ...]
 
@@ -60,7 +60,7 @@ def is_confirmed(plan: Upload, nodes: Sequence[str], *, yes: bool) -> bool:
 
 
 def upload_to_all(api: ApiClient, nodes: Sequence[str], plan: Upload, *, at_once: int) -> int:
-    """Copy to every node, print a summary, and return the exit code that `script` would have."""
+    """Copy to every node, print a summary, and return an exit code as `better-compute script` does."""
     size = plan.size
     progress = CopyProgress(f"{plan.title}  0 of {len(nodes):,} nodes", size * len(nodes))
 
@@ -76,10 +76,10 @@ def upload_to_all(api: ApiClient, nodes: Sequence[str], plan: Upload, *, at_once
             lines.append(error.message if isinstance(error, BetterComputeError) else str(error))
             # Match the node's name only as a whole word, and not as part of a path or a longer name.
             name = re.compile(rf"(?<![\w./-]){re.escape(node)}(?![\w./-])")
-            has_answered = isinstance(error, CopyFailed | OSError)
+            was_reached = isinstance(error, CopyFailed | OSError)
             nameless_lines = tuple(name.sub(_NODE_PLACEHOLDER, line) for line in lines)
-            return _Outcome(has_failed=True, has_answered=has_answered, lines=nameless_lines)
-        return _Outcome(has_failed=False, has_answered=True, lines=(_describe_success(delivery),))
+            return _Outcome(has_failed=True, was_reached=was_reached, lines=nameless_lines)
+        return _Outcome(has_failed=False, was_reached=True, lines=(_describe_success(delivery),))
 
     nodes_by_outcome: dict[_Outcome, list[str]] = {}
     with hint_on_interrupt(resumes=plan.resumes), ThreadPoolExecutor(at_once) as pool:
@@ -109,11 +109,13 @@ def _summarize(nodes_by_outcome: dict[_Outcome, list[str]], *, total: int) -> in
     say(f"{succeeded} of {total} succeeded")
     # Failures come last, so that they stay on the screen.
     for outcome, nodes in commonest_first:
-        names = fold(nodes)
-        for line in outcome.lines if outcome.has_failed else ():
+        if not outcome.has_failed:
+            continue
+        names = fold(nodes)  # such as web-[1-40]
+        for line in outcome.lines:
             named = line.replace(_NODE_PLACEHOLDER, names)
             output.error_console.print(output.one_line(f"{names}: {named}"), style="red")
     if succeeded == total:
         return 0
     say("the same command tries again, and sends of large files only what is missing")
-    return EXIT_FAILED if any(outcome.has_answered for outcome in nodes_by_outcome) else EXIT_UNAVAILABLE
+    return EXIT_FAILED if any(outcome.was_reached for outcome in nodes_by_outcome) else EXIT_UNAVAILABLE

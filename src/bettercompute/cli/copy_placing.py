@@ -61,8 +61,9 @@ def place(copy: Path, target: Path, *, modes: Mapping[Path, int]) -> None:
         CopyFailed: some files failed, and were named on standard error.
     """
     moves = list(_checked_moves(copy, target))
-    # The copy's files have what the scratch folder has inherited from the folder that holds it.
-    scratch_inheritance = _inheritance(copy.parent.parent)
+    # The copy's files have the group and ACL that the scratch folder has inherited from its parent.
+    scratch_folder = copy.parent
+    scratch_inheritance = _inheritance(scratch_folder.parent)
     failures, changed = 0, False
     with _signals_deferred():
         for source, final in moves:
@@ -123,7 +124,8 @@ def _checked_moves(source: Path, final: Path) -> Iterator[tuple[Path, Path]]:
                 return
             raise _in_the_way(f"you may not write {final}: remove it, or choose another target")
     # Only overwriting one regular file with another works without write access to the folder.
-    if not (_is_file(source) and _is_file(final)) and not os.access(final.parent, os.W_OK | os.X_OK):
+    overwrites_file = _is_file(source) and _is_file(final)
+    if not overwrites_file and not os.access(final.parent, os.W_OK | os.X_OK):
         raise _in_the_way(f"you may not write into {final.parent}")
     yield source, final
 
@@ -151,7 +153,7 @@ def _attributes(path: Path) -> dict[str, bytes]:
 
 
 def _inheritance(folder: Path) -> tuple[object, ...]:
-    """Return the attributes that new files inherit from a folder."""
+    """Return a value that is equal for two folders if new files get the same device, group, ACL and label in both."""
     status = folder.stat()
     inherited: list[object] = [status.st_dev, status.st_gid, status.st_mode & stat.S_ISGID]
     for name in _INHERITED_ATTRIBUTES if _SEES_ATTRIBUTES else ():
@@ -182,7 +184,7 @@ def _recreate(source: Path, new: Path, modes: Mapping[Path, int]) -> None:
 
 def _rename(source: Path, final: Path) -> None:
     if _is_folder(source) and final.is_symlink():
-        final.unlink()
+        final.unlink()  # a rename cannot replace a symlink with a directory
     source.replace(final)
 
 
@@ -224,7 +226,7 @@ def _overwrite(source: Path, final: Path) -> None:
 
     First append what lies beyond the old size, which can be undone. Then write all the content from the start.
     """
-    source.chmod(0o600)
+    source.chmod(0o600)  # its mode from the node may forbid us to read it
     with (
         source.open("rb") as content,
         os.fdopen(os.open(final, os.O_WRONLY | os.O_NOFOLLOW), "wb", buffering=0) as file,

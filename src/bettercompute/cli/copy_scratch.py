@@ -47,7 +47,7 @@ def scratch_folder(parent: Path, *, key: str = "") -> Iterator[Path]:
         _prepare_parts(folder / PARTS)
         _remove_abandoned(folder)
 
-        def end(number: int, _frame: FrameType | None) -> None:
+        def keep_parts_and_exit(number: int, _frame: FrameType | None) -> None:
             _keep_only_parts(folder)
             if number == signal.SIGINT and folder.exists():
                 hint_at_resuming()
@@ -55,16 +55,16 @@ def scratch_folder(parent: Path, *, key: str = "") -> Iterator[Path]:
 
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             if signal.getsignal(number) is signal.SIG_DFL:
-                signal.signal(number, end)
+                signal.signal(number, keep_parts_and_exit)
                 stack.callback(signal.signal, number, signal.SIG_DFL)
-        is_interrupted = False
+        keeps_parts = False
         try:
             yield folder
-        except BetterComputeError:
-            is_interrupted = True
+        except BetterComputeError:  # such as a lost tunnel, after which the same command resumes
+            keeps_parts = True
             raise
         finally:
-            if is_interrupted:
+            if keeps_parts:
                 _keep_only_parts(folder)
             else:
                 shutil.rmtree(folder, ignore_errors=True)
@@ -94,7 +94,7 @@ def _lock_folder_for_key(parent: Path, key: str, stack: ExitStack) -> Path | Non
         except OSError:  # the file system has no locks
             _keep_only_parts(folder)
             return None
-        # The copy that held the lock may have removed the folder.
+        # The copy that held the lock may have removed the folder. Then the loop creates it again.
         with suppress(FileNotFoundError):
             if os.path.samestat(os.fstat(descriptor), folder.lstat()):
                 os.utime(folder)  # so that `_remove_abandoned` spares it

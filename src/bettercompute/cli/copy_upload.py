@@ -107,12 +107,12 @@ class Delivery:
     def _send(self, dialogue: Dialogue) -> None:
         """Send each large file that the node lacks, and then the archive."""
         large = [entry for entry in self._plan.entries if entry.is_large]
-        parts: list[_Entry] = []
+        sent_as_parts: list[_Entry] = []
         new_checksum: Callable[[], Checksum] = negotiate_checksum(dialogue) if large else hashlib.sha256
         for first in range(0, len(large), _FILES_PER_ROUND_TRIP):
             batch = large[first : first + _FILES_PER_ROUND_TRIP]
             for entry in batch:
-                dialogue.request("sizes", 0, _subject(entry))
+                dialogue.request("sizes", 0, _subject(entry))  # this verb ignores the number
             answers = [dialogue.answer(r"(\d+) (\d+)") for _ in batch]
             for entry, (target_bytes, part_bytes) in zip(batch, answers, strict=True):
                 start = _resume_offset(dialogue, entry, target_bytes=int(target_bytes), part_bytes=int(part_bytes))
@@ -120,9 +120,9 @@ class Delivery:
                     self._count_found(entry.size)
                 else:
                     self._send_part(dialogue, entry, new_checksum(), start=start)
-                    parts.append(entry)
+                    sent_as_parts.append(entry)
         dialogue.request("archive")
-        self._send_archive(dialogue, parts)
+        self._send_archive(dialogue, sent_as_parts)
         dialogue.flush(last=True)
         self.is_sent = True
 
@@ -209,11 +209,11 @@ def plan_upload(
     """List the files to copy. Raises `Refused` unless each source is a file or, with `recursive`, a folder."""
     tops = [top for source in sources for top in _top_level_paths(source, recursive=recursive)]
     entries = [entry for path, name in tops for entry in _walk(path, name)]
-    # Several sources, or the contents of a folder (whose `copied_name` is empty), need a directory as their target.
-    several = len(sources) > 1 or not copied_name(sources[0])
+    copies_folder_contents = not copied_name(sources[0])  # as for `folder/.`
+    needs_directory = len(sources) > 1 or copies_folder_contents
     # The key names the node's scratch folder, so that a repeated copy finds its parts. Empty: no file is large.
     key = key_of(*sorted(map(copied_name, sources))) if any(entry.is_large for entry in entries) else ""
-    request = script_request(SCRIPT, target, "several" if several else "", key, root=root, why=why, user=user)
+    request = script_request(SCRIPT, target, "several" if needs_directory else "", key, root=root, why=why, user=user)
     title = sources[0] if len(sources) == 1 else f"{len(sources)} files"
     return Upload(title=title, entries=entries, request=request, preserve=preserve)
 
@@ -269,7 +269,7 @@ def _top_level_paths(source: str, *, recursive: bool) -> list[tuple[Path, str]]:
     if path.is_dir():
         if not recursive:
             raise refuse(Reason.BAD_REQUEST, f"{source} is a directory: copy it with -r")
-        if not copied_name(source):
+        if not copied_name(source):  # `folder/.` stands for the folder's contents
             return [(child, child.name) for child in sorted(path.iterdir())]
     elif not path.exists():
         raise refuse(Reason.BAD_REQUEST, f"there is no {source} here")
@@ -346,8 +346,8 @@ def _extents(descriptor: int, start: int, size: int) -> Iterator[tuple[int, int]
         limit = min(start + _EXTENT_BYTES_MAX, size)
         end = next_hole(start)
         # Extend the extent across holes that are too small to be worth skipping.
-        while end < limit and (following := next_data(end)) < min(end + _HOLE_BYTES_MIN, size):
-            end = next_hole(following)
+        while end < limit and (hole_end := next_data(end)) < min(end + _HOLE_BYTES_MIN, size):
+            end = next_hole(hole_end)
         yield start, min(end, limit) - start
         start = min(end, limit)
     yield size, 0

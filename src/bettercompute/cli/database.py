@@ -148,6 +148,7 @@ def backup(
             f"the key folder has lost {', '.join(saved.lost)}, so this backup replaces none that has them: "
             "copy them from an older backup, as with `tar -xf FILE pki/NAME`, and back up again"
         )
+    # If the server has started anew with an empty database, the folder still has the old one's backups.
     if keep is not None and (others := output.run(lambda: backup_series.list_other_database_backups(file))):
         output.fail(
             f"{others[0]} is a backup of another database, and all such files stay: if this database is new by "

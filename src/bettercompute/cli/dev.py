@@ -183,12 +183,8 @@ async def _run(
 
     stop = stop_event()
     nodes, json, runtime = options.nodes, options.json, options.runtime
-    _say(
-        f"starting the control plane and joining {output.pluralize(nodes, 'node')}"
-        if nodes
-        else "starting the control plane",
-        quiet=json,
-    )
+    and_joining = f" and joining {output.pluralize(nodes, 'node')}" if nodes else ""
+    _say(f"starting the control plane{and_joining}", quiet=json)
     async with (
         dev_stack(
             home,
@@ -200,11 +196,12 @@ async def _run(
             hosting=hosting,
             gateway_process=options.gateway_process,
         ) as stack,
-        _rack(stack, machines=options.machines) as rack,
+        _simulated_rack(stack, machines=options.machines) as rack,
     ):
         running = stack.running
         client = ApiClient(address=running.api_url or "", token=running.operator_token or "")
-        failure = portal = None
+        failure = None
+        portal = None  # the sample customer's sign-in link
         try:
             connected = await _until_connected(client, [node.node_id for node in stack.nodes], stop)
             if rack is not None:
@@ -219,7 +216,7 @@ async def _run(
                     stopped=stop.is_set,
                     gpus=options.gpus,
                 )
-            if options.pool and await _until_connected(client, [STORAGE_AGENT], stop):
+            if options.pool and await _until_connected(client, [STORAGE_AGENT], stop):  # empty after Ctrl-C
                 await asyncio.to_thread(
                     dev_pool.add_simulated_pool, client, options.pool, agent=STORAGE_AGENT, node_ids=connected
                 )
@@ -240,7 +237,7 @@ async def _run(
                 facts |= _option_hints(options, user_config, portal=portal)
                 if options.showcase:
                     showcase.print_simulated_parts(has_rack=rack is not None)
-                _print_addresses(stack_facts=facts, began_at=began_at)
+                _print_ready_banner(stack_facts=facts, began_at=began_at)
             if not options.once:
                 _say("Ctrl-C stops everything", quiet=json)
                 await stop.wait()
@@ -256,7 +253,7 @@ async def _run(
         output.fail(failure)
 
 
-def _rack(stack: DevStack, *, machines: int) -> contextlib.AbstractAsyncContextManager[Rack | None]:
+def _simulated_rack(stack: DevStack, *, machines: int) -> contextlib.AbstractAsyncContextManager[Rack | None]:
     if not machines:
         return contextlib.nullcontext()
     from bettercompute.testing.rack.rack import pretend_rack
@@ -404,7 +401,7 @@ def _console_link(running: Any) -> str:
     return f"{running.api_url}/console/#token={running.operator_token}"
 
 
-def _print_addresses(*, stack_facts: dict[str, object], began_at: float) -> None:
+def _print_ready_banner(*, stack_facts: dict[str, object], began_at: float) -> None:
     output.console.print()
     output.print_facts(stack_facts)
     output.console.print(f"\nready after {time.monotonic() - began_at:.1f} s", markup=False)

@@ -75,7 +75,7 @@ class DiskPass:
         self._blocks: asyncio.Future[range] = asyncio.get_running_loop().create_future()
         """The blocks that this connection has to process."""
         self._offers: asyncio.Queue[Zeros | Hash] = asyncio.Queue()
-        self._zeros_offered = 0
+        self._unanswered_zeros = 0
         """How many zero blocks of the host's latest offer are still unanswered."""
         self._host_blocks: int | None = None
         """The number of blocks in the host's disk. None until its `Size` has arrived."""
@@ -119,7 +119,7 @@ class DiskPass:
             case Stored(end) if self._host_blocks is not None and self._stored_blocks <= end <= self._host_blocks:
                 if self._has_begun:
                     self.has_advanced = True
-                else:
+                else:  # the first `Stored` says where this connection starts, which lets `_send` begin
                     self._blocks.set_result(range(end, self._host_blocks))
                 self._stored_blocks = end
                 self._state.done_bytes = min(end * BLOCK_BYTES, self._source.size_bytes)
@@ -158,7 +158,8 @@ class DiskPass:
                 answers.append(Same(1))
             else:
                 answers.append(Block.of(run.data, digest if self._is_last_pass else b""))
-            if digest and (self._is_last_pass or digest == host_hash):
+            is_verified = bool(digest) and (self._is_last_pass or digest == host_hash)
+            if is_verified:
                 self._state.verified_bytes += min(BLOCK_BYTES, self._source.size_bytes - run.blocks.start * BLOCK_BYTES)
         return answers
 
@@ -167,14 +168,16 @@ class DiskPass:
 
         The hash is empty where the host has zeros.
         """
-        parts, rest = [], run.blocks
+        parts = []
+        rest = run.blocks
         while rest:
-            offer = Zeros(self._zeros_offered) if self._zeros_offered else await self._offers.get()
+            # An offer of zeros may reach beyond a run. Its remainder then comes before the next offer.
+            offer = Zeros(self._unanswered_zeros) if self._unanswered_zeros else await self._offers.get()
             if isinstance(offer, Hash):
                 count, digest = 1, offer.digest
             else:
                 count, digest = min(offer.count, len(rest)), b""
-                self._zeros_offered = offer.count - count
+                self._unanswered_zeros = offer.count - count
             parts.append((BlockRun(rest[:count], run.data), digest))
             rest = rest[count:]
         return parts

@@ -125,16 +125,15 @@ def _layer(source: SourceDisk, path: str, stated_format: str, *, depth: int) -> 
     details = info.get("format-specific", {}).get("data", {})
     # An image can name other files in three ways: a qcow2 data file, the extents of a VMDK, and a backing file.
     if data_file := details.get("data-file"):
-        named, _ = _require_allowed_file(source, data_file, named_in=path)
-        layer["data-file"] = _layer(source, named, "raw", depth=depth)["file"]
+        data_path, _ = _require_allowed_file(source, data_file, named_in=path)
+        layer["data-file"] = _layer(source, data_path, "raw", depth=depth)["file"]
     for extent in details.get("extents", ()):
         if extent["filename"] != path:
             _require_allowed_file(source, extent["filename"], named_in=path)
     if backing_file := info.get("backing-filename"):
-        named, allowed_format = _require_allowed_file(source, backing_file, named_in=path)
-        layer["backing"] = _layer(
-            source, named, allowed_format or info.get("backing-filename-format", ""), depth=depth + 1
-        )
+        backing_path, configured_format = _require_allowed_file(source, backing_file, named_in=path)
+        backing_format = configured_format or info.get("backing-filename-format", "")
+        layer["backing"] = _layer(source, backing_path, backing_format, depth=depth + 1)
     return layer
 
 

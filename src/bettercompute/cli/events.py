@@ -45,7 +45,9 @@ def events(
 ) -> None:
     """Show what happened in the fleet, the newest last. --json prints all fields, each event with its position."""
     client = output.run(lambda: ApiClient.from_environment(api))
-    filters: dict[str, Any] = {"node_id": node, "type": types or None} | ({} if since is None else _since_query(since))
+    filters: dict[str, Any] = {"node_id": node, "type": types or None}
+    if since is not None:
+        filters |= _since_query(since)
     if follow:
         if since is None and not json:
             recent = _newest(client, limit or SHOWN_BEFORE, filters)
@@ -69,9 +71,9 @@ def events(
     if node is not None:
         output.run(lambda: client.get(path_of("nodes", node)))  # fails if there is no such node
     if not json:
-        output.note(
-            f"no {'such ' if types else ''}events{f' of {node}' if node else ''}{' since then' if since else ' yet'}"
-        )
+        such = "such " if types else ""
+        of_node = f" of {node}" if node else ""
+        output.note(f"no {such}events{of_node}{' since then' if since else ' yet'}")
 
 
 def _since_query(since: str) -> dict[str, Any]:

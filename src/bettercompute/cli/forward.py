@@ -189,8 +189,10 @@ class _Forwarder:
         """Until this monotonic time, connections do not try a shared tunnel."""
         # A node or instance allows only so many tunnels, and some of these slots should stay free for shells. An older
         # control plane and daemon do not enforce that, so unshared tunnels are limited here.
-        self._own_max = places_for(request.op, TUNNELS_PER_INSTANCE_MAX if request.instance else TUNNELS_PER_NODE_MAX)
-        self._own_slots = asyncio.Semaphore(self._own_max)
+        self._unshared_tunnels_max = places_for(
+            request.op, TUNNELS_PER_INSTANCE_MAX if request.instance else TUNNELS_PER_NODE_MAX
+        )
+        self._unshared_slots = asyncio.Semaphore(self._unshared_tunnels_max)
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def accept(self, server: socket.socket, listener: Listener) -> None:
@@ -216,12 +218,15 @@ class _Forwarder:
         try:
             was_handled = await self._through_shared_tunnel(connection, listener)
             if not was_handled:
-                await self._forward_in_own_slot(connection, listener)
+                await self._forward_unshared(connection, listener)
         finally:
             reset_socket(connection)  # it is closed by now if all went well
 
     async def _through_shared_tunnel(self, connection: socket.socket, listener: Listener) -> bool:
-        """Forward a connection through the listener's shared tunnel. Return False if it needs a tunnel of its own."""
+        """Forward a connection through the listener's shared tunnel. Return False if it needs a tunnel of its own.
+
+        True means that nothing is left to do: the connection was forwarded, or its failure was reported.
+        """
         if not isinstance(listener.request, TcpRequest) or time.monotonic() < self._unshared_until_s:
             return False
         tunnel = self._shared.get(listener)
@@ -232,7 +237,7 @@ class _Forwarder:
                 report=partial(self._report, listener),
             )
             self._track_task(tunnel.task)
-        refusal = await tunnel.refusal()
+        refusal = await tunnel.refusal()  # waits for the tunnel to open; None means that it has
         if refusal is None:
             if tunnel.usable:  # otherwise the tunnel closed at once, and has reported why
                 await tunnel.carry(connection)
@@ -242,13 +247,14 @@ class _Forwarder:
             self._report(listener, refusal)
         return True
 
-    async def _forward_in_own_slot(self, connection: socket.socket, listener: Listener) -> None:
-        limit = f"{self._name} accepts {self._own_max} connections at once"
-        if self._own_slots.locked():
+    async def _forward_unshared(self, connection: socket.socket, listener: Listener) -> None:
+        """Wait until another unshared tunnel is allowed, and forward the connection through one."""
+        limit = f"{self._name} accepts {self._unshared_tunnels_max} connections at once"
+        if self._unshared_slots.locked():
             say(f"{limit}: this one waits until another closes")
         try:
             async with asyncio.timeout(_SLOT_WAIT_S):
-                await self._own_slots.acquire()
+                await self._unshared_slots.acquire()
         except TimeoutError:
             say(f"{limit}, and none has closed in {_SLOT_WAIT_S:g} s: upgrade bcd and the control plane for more")
             return
@@ -259,7 +265,7 @@ class _Forwarder:
         except OSError:
             pass  # the local client has gone
         finally:
-            self._own_slots.release()
+            self._unshared_slots.release()
 
     async def _through_own_tunnel(self, connection: socket.socket, listener: Listener) -> None:
         tunnel = await self._open(listener.request)

@@ -116,7 +116,10 @@ def split_time_and_zone(text: str) -> tuple[str, tzinfo | None]:
 def _match(text: str) -> re.Match[str] | None:
     """Match a date or time. A number is a time of day only after a day, with a colon, or with am or pm."""
     found = _MOMENT.fullmatch(_WEEK_DATE.sub(_week_date_to_calendar_date, " ".join(text.split())))
-    return found if found and (found["word"] or found["year"] or found["colon"] == ":" or found["half"]) else None
+    if found is None:
+        return None
+    has_day = found["word"] or found["year"]
+    return found if has_day or found["colon"] == ":" or found["half"] else None
 
 
 def _week_date_to_calendar_date(found: re.Match[str]) -> str:
@@ -160,9 +163,11 @@ def _resolve_moment(found: re.Match[str], *, after: datetime, zone: tzinfo | Non
     """Return the moment that a match of `_MOMENT` names. Without a day, it is the first one later than `after`."""
     # In `2031-03-10-09:00`, the end may be 9 o'clock or a UTC offset.
     if found["zone"] and not found["hour"] and found["zone"][0] in "+-":
-        head, rest = found[0].removesuffix(found["zone"]).strip(), found["zone"]
-        raise _AmbiguousTime(f"may end in a time or in a zone: write '{head} {rest[1:]}' or '{head} 00:00{rest}'")
-    explicit_date, clock = _date(found), _time_of_day(found)
+        ending = found["zone"]
+        head = found[0].removesuffix(ending).strip()
+        raise _AmbiguousTime(f"may end in a time or in a zone: write '{head} {ending[1:]}' or '{head} 00:00{ending}'")
+    explicit_date = _date(found)
+    clock = _time_of_day(found)
     zone = _zone(found["zone"]) if found["zone"] else zone
     if explicit_date is not None:
         day = explicit_date
@@ -198,7 +203,7 @@ def _time_of_day(found: re.Match[str]) -> timedelta:
         if not 1 <= hour <= 12:
             raise ValueError(hour)
         hour = hour % 12 + (12 if found["half"].lower() == "pm" else 0)
-    elif found["word"] and found["hour"] and not found["minute"] and 1 <= hour <= 12:
+    elif found["word"] and found["hour"] and not found["minute"] and 1 <= hour <= 12:  # such as `tomorrow 9`
         raise _AmbiguousTime(f"may mean the morning or the evening: write {hour}:00 or {(hour + 12) % 24}:00")
     fraction = timedelta(microseconds=int((found["fraction"] or "").ljust(6, "0")[:6]))
     clock = timedelta(hours=hour, minutes=minute, seconds=second) + fraction
@@ -226,5 +231,6 @@ def _zone(name: str) -> tzinfo:
 
 def _in_zone(wall: datetime, zone: tzinfo | None) -> datetime:
     """Return a wall time with a fixed UTC offset, so that adding hours adds elapsed hours."""
+    # The detour through UTC shifts a time that the clocks skip, which is how `_resolve_moment` detects one.
     moment = wall.astimezone() if zone is None else wall.replace(tzinfo=zone).astimezone(UTC).astimezone(zone)
     return moment.astimezone(timezone(moment.utcoffset() or timedelta()))

@@ -3,7 +3,8 @@
 A gateway holds one session for each node that is connected to it. A drain makes these nodes reconnect to other
 gateways. In a gateway's status, `nodes` counts the nodes that it still holds, and `refuses` says that it has seen the
 drain and accepts no new session. Of the nodes that have left, `arrived` counts those that are connected elsewhere, and
-`missing` those that are connected nowhere.
+`missing` those that are connected nowhere. `live_processes` counts the live gateways that the status covers: during a
+drain, all those of the same server.
 """
 
 from __future__ import annotations
@@ -128,7 +129,8 @@ def drain(
 
 def _is_drained(gateway: dict[str, Any]) -> bool:
     """Return whether the gateway has no nodes and accepts no new ones."""
-    return not gateway["nodes"] and bool(gateway["refuses"] or _has_stopped(gateway))
+    accepts_no_sessions = bool(gateway["refuses"] or _has_stopped(gateway))
+    return not gateway["nodes"] and accepts_no_sessions
 
 
 def _has_stopped(gateway: dict[str, Any]) -> bool:
@@ -195,9 +197,11 @@ def _describe_missing(gateway: dict[str, Any]) -> str:
         f"{gateway['arrived']} of {gateway['arrived'] + missing} nodes of {gateway_id} arrived at other gateways",
         f"offline: {_first_names(gateway['missing_node_ids'])}",
     ]
-    if old := gateway["old_daemon_node_ids"]:
-        lines.append(f"an old bcd that may know only this gateway's address runs on {_first_names(old)}: upgrade it")
-    if len(old) < missing:
+    old_daemon_nodes = gateway["old_daemon_node_ids"]
+    if old_daemon_nodes:
+        names = _first_names(old_daemon_nodes)
+        lines.append(f"an old bcd that may know only this gateway's address runs on {names}: upgrade it")
+    if len(old_daemon_nodes) < missing:  # an old bcd does not explain all of them
         lines.append("`bcd status` on a node says why: a firewall, or an address in its own configuration")
     lines.append(f"to let them come back: better-compute gateways drain {gateway_id} --cancel")
     return "\n".join(lines)

@@ -60,7 +60,8 @@ def placeholder(parameter: Any) -> str:
         word = "N"
     else:
         word = shown_names(parameter)[-1].lstrip("-").upper()
-    return f"[{word}]" if parameter.opts[0] == _WAIT else str(word)
+    is_value_optional = parameter.opts[0] == _WAIT
+    return f"[{word}]" if is_value_optional else str(word)
 
 
 class Command(TyperCommand):
@@ -129,6 +130,7 @@ def _rewrite_wait_and_detach(ctx: Any, args: list[str], options: dict[str, Any])
 
 def _option_indexes(words: list[str], options: dict[str, Any]) -> Iterator[int]:
     """Yield the index of each word that is an option, and not the value of one."""
+    # The word after `--wait` is not skipped, because its duration is optional and another option may follow at once.
     is_value = False
     for index, word in enumerate(words):
         if is_value:

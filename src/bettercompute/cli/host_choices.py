@@ -101,7 +101,7 @@ def _with_line(text: str, line: str, *, table: str, key: str) -> str:
     before, rest = text[: header.end()], text[header.end() :]
     # Find the commented-out `#key = ...` or the next table's header, whichever comes first.
     default = re.search(rf"^(#{key} = .*|\[)", rest, re.MULTILINE)
-    if default is None or default[0] == "[":
+    if default is None or default[0] == "[":  # this table has no commented-out default
         return f"{before}\n{line}{rest}"
     return before + rest[: default.start()] + line + rest[default.end() :]
 

@@ -52,10 +52,10 @@ def _install(config: Path | None, roles: list[str], *, per_user: bool, backups: 
     }
     existing = units.installed(NAME, paths)  # the unit files from an earlier run, by service name
     system_user = "" if per_user else NAME
-    has_units = bool(existing) or (not per_user and PACKAGED_UNIT.exists())
+    was_installed_before = bool(existing) or (not per_user and PACKAGED_UNIT.exists())
     if backups is not None:
         backup_timer.check_folder(backups, user=system_user)
-        if has_units and not roles and NAME not in existing:
+        if was_installed_before and not roles and NAME not in existing:
             unit_texts = {}  # add only the timer: per-role units or the packaged unit already run the service
     written = units.install(NAME, paths, unit_texts, user=system_user)
     if backups is not None:
@@ -70,7 +70,7 @@ def _install(config: Path | None, roles: list[str], *, per_user: bool, backups: 
     # A server that runs only a gateway needs no setup: it uses the database and the keys of another server.
     gateway_only = set(roles) == {"gateway"}
     needs_migration = bool(unit_texts) and _has_external_database(paths.config) and not gateway_only
-    is_first_install = not has_units and not gateway_only
+    is_first_install = not was_installed_before and not gateway_only
     may_be_upgrade = bool(existing and unit_texts) and not gateway_only
     setup = ["db migrate"] if needs_migration else []
     if may_be_upgrade:

@@ -71,14 +71,16 @@ def _ssh(options: argparse.Namespace) -> int:
         return asyncio.run(_relay(api, instance, request, LocalStreams()))
     proxy = ssh.proxy_command(options, "instances", "ssh")
     settings = ssh.settings_for(instance["instance_id"], proxy=proxy, host_key_alias=_host_key_alias(instance))
-    if user := user or options.user:
+    user = user or options.user  # USER@INSTANCE overrides --user
+    if user:
         settings["User"] = user
     host = instance["name"] + _SUFFIX
     if options.config:
         sys.stdout.write(f"Host {host}\n" + "".join(f"    {key} {value}\n" for key, value in settings.items()))
         sys.stdout.flush()
         return 0
-    return ssh.execute(host, arguments, settings, instead=f"instances console {instance['name']}")
+    command_without_ssh = f"instances console {instance['name']}"  # suggested if ssh is not installed
+    return ssh.execute(host, arguments, settings, instead=command_without_ssh)
 
 
 def _host_key_alias(instance: Mapping[str, Any]) -> str:

@@ -78,7 +78,7 @@ def add(
     Example:
       better-compute customers add acme --plans small,large --quota instances=10,memory=64GiB,disk=1TiB
     """
-    request = _request(plans, quota, ahead=book_ahead, length=book_length)
+    request = _plans_and_limits(plans, quota, ahead=book_ahead, length=book_length)
     request |= drop_unset_fields(
         {"title": title, "spending_limit": spending_limit, "suspend_at_limit": suspend_at_limit}
     )
@@ -110,7 +110,7 @@ def set_customer(
       better-compute customers set acme --quota gpus=8,backups=20
       better-compute customers set acme --spending-limit 250 --suspend-at-limit
     """
-    request = _request(plans, quota, ahead=book_ahead, length=book_length)
+    request = _plans_and_limits(plans, quota, ahead=book_ahead, length=book_length)
     request |= drop_unset_fields(
         {"title": title, "spending_limit": spending_limit, "suspend_at_limit": suspend_at_limit}
     )
@@ -249,12 +249,12 @@ def terminate(
     path = path_of("customers", name)
     customer = client.post(f"{path}/terminate", drop_unset_fields({"why": why, "keep_backups_days": keep_backups_days}))
 
-    def reload_and_check() -> bool:
+    def reload_and_check_ended() -> bool:
         nonlocal customer
         customer = client.get(path)
         return not customer["terminating"]
 
-    has_ended = wait is None or poll_until(reload_and_check, bool, until_s=deadline(wait))
+    has_ended = wait is None or poll_until(reload_and_check_ended, bool, until_s=deadline(wait))
     _show(customer, json=json)
     if not has_ended:
         output.fail(f"the termination of {name} is not finished yet; it goes on, as `customers show {name}` tells")
@@ -296,9 +296,10 @@ def remove(
     remove_each(ApiClient.from_environment(api), "customers", name, json=json)
 
 
-def _request(
+def _plans_and_limits(
     plans: list[str] | None, quota: list[str] | None, *, ahead: str | None, length: str | None
 ) -> dict[str, Any]:
+    """Return the request fields for --plans, --quota, --book-ahead and --book-length. A limit of None is unlimited."""
     quotas = dict(map(_parse_quota, split_comma_values(quota) or ()))
     durations = {
         f"{word}_ms": None if text.lower() == "unlimited" else parse_duration_ms(text, option=f"--book-{word}")
@@ -330,7 +331,7 @@ def _suspend_or_resume(
     """Send the request that `verb` names, wait for the customer's instances if asked to, and show the customer."""
     customer = client.post(path_of("customers", name, verb), drop_unset_fields({"why": why}))
 
-    def reload_and_check() -> bool:
+    def reload_and_check_settled() -> bool:
         nonlocal customer
         customer = client.get(path_of("customers", name))
         starting = client.get("/v1/instances", owner=name, state="starting", limit=1)["items"]
@@ -338,7 +339,7 @@ def _suspend_or_resume(
         return bool(customer["settled"]) and not customer["not_off"] and not starting
 
     sleep = sleep_until_operation_ends(client, customer.get("operation_id"))
-    has_settled = wait_ms is None or poll_until(reload_and_check, bool, until_s=deadline(wait_ms), sleep=sleep)
+    has_settled = wait_ms is None or poll_until(reload_and_check_settled, bool, until_s=deadline(wait_ms), sleep=sleep)
     _show(customer, json=json)
     if not has_settled:
         output.fail(
@@ -350,7 +351,8 @@ def _suspend_or_resume(
 def _quota_usage(customer: Mapping[str, Any], name: str) -> str:
     """Return how much of a quota the customer uses, such as `3 of 10`."""
     limit = customer["quotas"][name]
-    return show(name, customer["held"][name]) + ("" if limit is None else f" of {show(name, limit)}")
+    used = show(name, customer["held"][name])
+    return used if limit is None else f"{used} of {show(name, limit)}"
 
 
 def _show_with_cost(client: ApiClient, customer: Mapping[str, Any], *, json: bool) -> None:

@@ -26,8 +26,8 @@ __all__ = ["app", "number"]
 
 app = typer.Typer(no_args_is_help=True, help="What customers owe, and for what.")
 
-_NUMBERS: Final = ("quantity", "price", "cap", "amount")
-_FIELDS: Final = (
+_NUMERIC_FIELDS: Final = ("quantity", "price", "cap", "amount")
+_EXPORTED_FIELDS: Final = (
     *("owner", "kind", "name", "item", "quantity", "unit", "price", "per", "cap", "amount", "currency"),
     *("plan_version", "vcpus", "memory_bytes", "disk_bytes", "reference", "resource_id"),
 )
@@ -101,7 +101,7 @@ def costs(
     output.note(f"{found['month']}: {found['amount']} {found['currency']}" + ("" if found["closed"] else " so far"))
 
 
-app.command()(outages)
+app.command()(outages)  # `ledger outages` has a module of its own
 
 
 @app.command(context_settings={"ignore_unknown_options": True})  # so that a negative amount gets its own refusal
@@ -226,11 +226,14 @@ def _print_lines(
     csv: bool,
     empty: str,
 ) -> None:
-    """Print ledger lines. `before` and `after` name extra fields to put in front of and behind the usual ones."""
+    """Print ledger lines: every field for CSV or a pipe, and a summary on a terminal.
+
+    `before` and `after` name extra fields to put in front of and behind the usual ones. The summary omits `after`.
+    """
     if csv or not output.on_terminal():
         # `covered`: the price of the shop's order includes the line, so it is not invoiced as an extra.
-        names = (*before, *_FIELDS, *after, "service", "covered")
-        rows = ([number(line[name]) if name in _NUMBERS else line[name] for name in names] for line in found)
+        names = (*before, *_EXPORTED_FIELDS, *after, "service", "covered")
+        rows = ([number(line[name]) if name in _NUMERIC_FIELDS else line[name] for name in names] for line in found)
         output.print_table(names, rows, csv=csv, empty=empty)
         return
     output.print_table(

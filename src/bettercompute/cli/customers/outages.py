@@ -57,7 +57,8 @@ def outages(
     )
     # The totals count only outages that are known to be the provider's fault. A guest's crash, for example, is not.
     proven = [outage for outage in found if outage["cause"] not in CAUSES_WITHOUT_PROVEN_FAULT]
-    rows, columns = (list(_totals(client, proven)), _TOTAL_COLUMNS) if totals else (found, _OUTAGE_COLUMNS)
+    rows = list(_totals(client, proven)) if totals else found
+    columns = _TOTAL_COLUMNS if totals else _OUTAGE_COLUMNS
     if json:
         output.print_json_lines({key: _as_json(value) for key, value in row.items()} for row in rows)
     else:

@@ -21,7 +21,7 @@ __all__ = ["app"]
 app = typer.Typer(no_args_is_help=True, help="The sizes and prices at which instances are sold.")
 
 # Maps each option whose value is sent unchanged to its field in the API request.
-_FIELDS: Final = {
+_FIELD_BY_OPTION: Final = {
     **{name: name for name in ("vcpus", "network", "dedicated", "gpus", "disk_iops", "connections")},
     **{name: name for name in ("as_version", "title", "description")},
     "memory": "memory_bytes",
@@ -107,8 +107,7 @@ def add(
     Example:
       better-compute plans add small --vcpus 2 --memory 4GiB --disk 40GiB --traffic 2TB --hourly 0.008 --monthly 5
     """
-
-    request = _request(locals())
+    request = _request(locals())  # `_request` reads the options above by their names
     _show(selector_hints.post(ApiClient.from_environment(api), "/v1/plans", request | {"name": name}), json=json)
 
 
@@ -191,9 +190,9 @@ def _request(arguments: Mapping[str, Any]) -> dict[str, Any]:
     An option that was not given is left out. One that is cleared, as with `none`, is sent as "" for a name, as [] for
     a list, and as None for a price or the traffic.
     """
-    request = drop_unset_fields({field: arguments[option] for option, field in _FIELDS.items()})
-    names = ("selector", "gpu_model", "backup_plan", "optional_backup_plan", "pool")
-    request |= drop_unset_fields({name: options.none_as_empty(arguments[name]) for name in names})
+    request = drop_unset_fields({field: arguments[option] for option, field in _FIELD_BY_OPTION.items()})
+    clearable_names = ("selector", "gpu_model", "backup_plan", "optional_backup_plan", "pool")
+    request |= drop_unset_fields({name: options.none_as_empty(arguments[name]) for name in clearable_names})
     sites = [] if arguments["site"] == ["all"] else split_comma_values(arguments["site"])
     deny_out = [] if arguments["deny_out"] == ["none"] else split_comma_values(arguments["deny_out"])
     request |= drop_unset_fields({"sites": sites, "deny_out": deny_out})
@@ -219,7 +218,11 @@ def _facts(plan: Mapping[str, Any]) -> dict[str, Any]:
     if throttle := plan.get("throttle_bits_per_second"):
         traffic_suffix += f", then {format_bit_rate(throttle)}"
     optional_plan = plan.get("optional_backup_plan", "")
-    fee = f"{plan['backups_monthly']} {plan['currency']} a month" if plan.get("backups_monthly") else "free"
+    backup_fee = f"{plan['backups_monthly']} {plan['currency']} a month" if plan.get("backups_monthly") else "free"
+    # `number` formats a numeric setting, such as the bandwidth limit. It is None for an on/off setting.
+    limits = [
+        setting.number.show(plan[name]) for name, setting in SETTINGS.items() if setting.number and plan.get(name)
+    ]
     return {
         "name": plan["name"],
         **{name: plan.get(name, "") for name in ("title", "description")},
@@ -234,13 +237,8 @@ def _facts(plan: Mapping[str, Any]) -> dict[str, Any]:
         "sites": ", ".join(plan.get("sites", ())),
         "hosts": plan["selector"],
         "pool": plan.get("pool", ""),
-        "limits": ", ".join(
-            # `number` describes a numeric setting, such as the bandwidth limit. It is None for an on/off setting.
-            row.number.show(plan[name])
-            for name, row in SETTINGS.items()
-            if row.number and plan.get(name)
-        ),
+        "limits": ", ".join(limits),
         "deny out": ", ".join(plan["deny_out"]),
         "backup plan": plan["backup_plan"],
-        "optional backups": optional_plan and f"{optional_plan}, {fee}",
+        "optional backups": optional_plan and f"{optional_plan}, {backup_fee}",
     }

@@ -11,8 +11,7 @@ import typer
 
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
-from bettercompute.cli.instances import booking_options as booked
-from bettercompute.cli.instances import options
+from bettercompute.cli.instances import booking_options, options
 from bettercompute.cli.instances.options import Instance, split_comma_values
 from bettercompute.cli.options import Api, Json
 from bettercompute.cli.times import local, parse_future
@@ -132,11 +131,11 @@ def network(api: Api = None, json: Json = False) -> None:
 @app.command("booking")
 def quote_booking(
     gpus: Annotated[int, typer.Option(metavar="N", help="GPUs, or MIG instances, on each node.")],
-    until: Annotated[str, typer.Option(metavar="TIME", help=booked.UNTIL_HELP)],
-    start: booked.Start = None,
-    nodes: booked.Nodes = None,
-    model: booked.Model = None,
-    site: booked.Site = None,
+    until: Annotated[str, typer.Option(metavar="TIME", help=booking_options.UNTIL_HELP)],
+    start: booking_options.Start = None,
+    nodes: booking_options.Nodes = None,
+    model: booking_options.Model = None,
+    site: booking_options.Site = None,
     api: Api = None,
     json: Json = False,
 ) -> None:
@@ -146,7 +145,12 @@ def quote_booking(
     Example:
       better-compute quotes booking --gpus 8 --gpu-model H100 --until 4h
     """
-    query = booked.parse_booking_period(start, until) | {"gpus": gpus, "nodes": nodes, "model": model, "site": site}
+    query = booking_options.parse_booking_period(start, until) | {
+        "gpus": gpus,
+        "nodes": nodes,
+        "model": model,
+        "site": site,
+    }
     _show_booking(ApiClient.from_environment(api).get("/v1/quotes/booking", **query), json=json)
 
 
@@ -193,6 +197,7 @@ def _show_booking(quote: Mapping[str, Any], *, json: bool) -> None:
         "price": f"{quote['price']} {currency} for a GPU and an hour" if quote["price"] else "none",
         "total": f"{quote['amount']} {currency}",
     }
+    # For an extension, `amount` is the whole booking's cost, and `amount_change` what the extension adds to it.
     if quote["amount_change"] != quote["amount"]:
         facts["change"] = f"+{quote['amount_change']} {currency}"
     output.print_facts(facts)

@@ -112,6 +112,7 @@ def assign(
     )
     found = _wait_until_settled(client, sent, wait_ms=wait)
     _print(found, json=json)
+    # During the wait, another request may have assigned the address to a different instance.
     if wait is not None and (found["state"], found["instance_id"]) != ("assigned", sent["instance_id"]):
         output.fail(_failure_message(found, waited_ms=wait))
     if not json and found["guest_command"]:
@@ -271,6 +272,7 @@ app.command()(address_blocks.unblock)
 app.command()(address_blocks.blocks)
 
 
+# `capacity.py` registers this as `capacity ports`.
 def ports(
     node: Annotated[str, typer.Argument(help="The host.")],
     address: Annotated[str | None, typer.Option(help="The IPv4 address at which clients reach it.")] = None,
@@ -302,7 +304,8 @@ def ports(
     else:
         used = f"{found['ports_used']:,} of {found['ports_total']:,} in use"
         output.console.print(f"{found['node_id']}: {found['address']}, ports {found['range']}, {used}")
-        if address is not None and int(found["range"].partition("-")[2]) >= _FIRST_EPHEMERAL_PORT:
+        _, _, last_port = found["range"].partition("-")
+        if address is not None and int(last_port) >= _FIRST_EPHEMERAL_PORT:
             output.note(
                 f"Linux takes ports from {_FIRST_EPHEMERAL_PORT} on for the host's own connections: better stay below"
             )
@@ -335,8 +338,8 @@ def _failure_message(address: Mapping[str, Any], *, waited_ms: int) -> str:
 
 def _summary(address: Mapping[str, Any]) -> str:
     preposition = {"waiting": "for", "failed": "at"}.get(address["state"], "to")
-    where = f" {preposition} {address['instance_name']}" if address["instance_name"] else ""
-    return f"{address['name']}: {_display_address(address)}, {address['state']}{where}"
+    to_instance = f" {preposition} {address['instance_name']}" if address["instance_name"] else ""
+    return f"{address['name']}: {_display_address(address)}, {address['state']}{to_instance}"
 
 
 def _display_address(address: Mapping[str, Any]) -> str:

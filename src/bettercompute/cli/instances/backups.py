@@ -69,6 +69,7 @@ def backup(
         return instance_name, client.post(path_of("instances", instance_name, *action), request)
 
     sent, exit_code = send_each(names, send)
+    wanted_state = "cancelled" if cancel else "succeeded"
     until_s = deadline(wait)
     for instance_name, answer in sent:
         # Show at once any remark that the API has about leaving the volumes out.
@@ -76,7 +77,7 @@ def backup(
             output.note(f"{instance_name}: {answer['message']}")
         workflow = answer if wait is None else _wait(client, answer, until_s=until_s)
         _print_workflow(instance_name, workflow, cancel=cancel, json=json)
-        if wait is not None and workflow["state"] != ("cancelled" if cancel else "succeeded"):
+        if wait is not None and workflow["state"] != wanted_state:
             output.print_error(_failure_message(instance_name, workflow, waited_ms=wait))
             exit_code = exit_code or output.EXIT_FAILED
         elif workflow["state"] == "succeeded" and workflow["message"]:

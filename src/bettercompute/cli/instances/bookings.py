@@ -168,7 +168,7 @@ def list_bookings(
                 booking["owner"],
                 _gpus(booking),
                 _with_zone(booking["starts_at"]),
-                _with_zone(_end(booking)),
+                _with_zone(_shown_end(booking)),
                 _nodes(booking),
             ]
             for booking in ordered
@@ -215,7 +215,7 @@ def show(booking: _Id, api: Api = None, json: Json = False) -> None:
             "at risk": _REPAIR_HINT if found["at_risk"] else "",
             "owner": found["owner"],
             "from": _dated(found["starts_at"]),
-            "until": _dated(_end(found)),
+            "until": _dated(_shown_end(found)),
             "was booked": _original_period(found),
             "gpus": _gpus(found),
             "site": ", ".join(found.get("sites", ())),
@@ -229,11 +229,11 @@ def show(booking: _Id, api: Api = None, json: Json = False) -> None:
     output.print_warnings(found)
     for allocation in found["allocations"]:
         output.console.print("")
+        repeats_only_site = [allocation.get("site")] == found.get("sites")
         output.print_facts(
             {
                 "node": allocation["node_id"],
-                # Left out if it only repeats the booking's one site.
-                "site": "" if [allocation.get("site")] == found.get("sites") else allocation.get("site", ""),
+                "site": "" if repeats_only_site else allocation.get("site", ""),
                 "state": allocation["state"] + (", replaced by a repair" if allocation["replaced_by"] else ""),
                 "reason": _cause(allocation),
                 "risk": allocation["risk"],
@@ -254,8 +254,8 @@ def show(booking: _Id, api: Api = None, json: Json = False) -> None:
             )
         if allocation.get("systemd_run"):
             output.print_output(f"{allocation['systemd_run']} PROGRAM\n")
-    # The API hides node ids from customers, so this hint is shown only to them.
-    if found["state"] != "ended" and not any(allocation["node_id"] for allocation in found["allocations"]):
+    is_customer_view = not any(allocation["node_id"] for allocation in found["allocations"])  # the API hides node ids
+    if found["state"] != "ended" and is_customer_view:
         create_command = (
             f"better-compute instances create NAME --booking {found['booking_id']} --plan PLAN --image IMAGE"
         )
@@ -409,7 +409,7 @@ def _wait_and_print(
     wait_ms: int | None,
     json: bool,
 ) -> _Booking:
-    """Wait for a state, and print the booking. Exit with an error if the booking is in another state."""
+    """Print the booking. With `wait_ms`, first wait while its state is `transient`, and fail unless it is `wanted`."""
     booking_id = booking["booking_id"]
     # Do not wait for a booking that starts only after the wait would have ended.
     starts_in_ms = (datetime.fromisoformat(booking["starts_at"]).timestamp() - time.time()) * 1000
@@ -426,7 +426,7 @@ def _wait_and_print(
             output.print_json(booking)
         else:
             output.console.print(_summary(booking))
-        if wanted == "active":
+        if wanted == "active":  # warnings about its placement do not matter for a booking that is being ended
             output.print_warnings(booking)
     if wait_ms is not None and booking["state"] != wanted:
         cause = f" ({_cause(booking)})" if booking["reason"] else ""
@@ -443,7 +443,7 @@ def _wait_and_print(
 
 def _summary(booking: _Booking) -> str:
     owner = f" for {booking['owner']}" if booking["owner"] else ""
-    state, start, until = booking["state"], booking["starts_at"], _end(booking)
+    state, start, until = booking["state"], booking["starts_at"], _shown_end(booking)
     if booking["reason"] == "cancelled":  # it never began, so show the period that was booked
         state, start, until = "cancelled", booking["booked_from"], booking["booked_until"]
     start_zone, end_zone = (datetime.fromisoformat(moment).astimezone().tzname() for moment in (start, until))
@@ -454,7 +454,7 @@ def _summary(booking: _Booking) -> str:
     return f"{booking['booking_id']}: {state}, {_gpus(booking)}{on_nodes}{owner}, {period}"
 
 
-def _end(booking: _Booking) -> str:
+def _shown_end(booking: _Booking) -> str:
     """Return the booking's end time.
 
     A future end is rounded up to a whole second, so that the printed time is a valid start for the next booking.
@@ -519,8 +519,8 @@ def _outage(outage: Mapping[str, Any], allocation: Mapping[str, Any]) -> str:
 
 def _nodes(booking: _Booking) -> str:
     node_ids = booking["node_ids"]
-    more = f" and {len(node_ids) - _NODES_SHOWN} more" if len(node_ids) > _NODES_SHOWN else ""
-    return ", ".join(node_ids[:_NODES_SHOWN]) + more
+    and_more = f" and {len(node_ids) - _NODES_SHOWN} more" if len(node_ids) > _NODES_SHOWN else ""
+    return ", ".join(node_ids[:_NODES_SHOWN]) + and_more
 
 
 def _cause(record: Mapping[str, Any]) -> str:

@@ -177,8 +177,8 @@ def _enable_gpus(client: ApiClient, node: str, names: Sequence[str], *, wait_ms:
 
     def has_handled_request(latest: Mapping[str, Any]) -> bool:
         """Return whether each `fault_since` has changed: the fault is gone, or was found again."""
-        # No GPU's `fault_since` is ever "", so GPUs that are not in `faults_since` count as handled.
-        return all(gpu["fault_since"] != faults_since.get(gpu["device_id"], "") for gpu in latest["gpus"])
+        watched = [gpu for gpu in latest["gpus"] if gpu["device_id"] in faults_since]
+        return all(gpu["fault_since"] != faults_since[gpu["device_id"]] for gpu in watched)
 
     if faults_since and not host["away_since"]:
         host = poll_until(lambda: client.get(path_of("capacity", node)), has_handled_request, until_s=deadline(wait_ms))
@@ -186,7 +186,8 @@ def _enable_gpus(client: ApiClient, node: str, names: Sequence[str], *, wait_ms:
     faulty = next((gpu for gpu in host["gpus"] if gpu["fault"] and gpu["device_id"] in changed_ids), None)
     if faulty is None:
         return
-    if faulty["fault_since"] == faults_since.get(faulty["device_id"]):
+    is_same_fault = faulty["fault_since"] == faults_since.get(faulty["device_id"])
+    if is_same_fault:
         output.fail(f"{host['node_id']} has not cleared the fault of {faulty['device_id']} yet; it will when it can")
     output.fail(f"{faulty['device_id']} still has a fault: {output.one_line(faulty['fault_message'])}")
 
@@ -342,6 +343,7 @@ def lost(
         count = output.pluralize(host["instances"], "instance")
         if host.get("bookings"):
             count += f" and {output.pluralize(host['bookings'], 'booking')}"
+        # A host of a storage pool that is still connected has only lost Ceph, and is only fenced, as below.
         if pools.memberships(client, [node]) and client.get(path_of("nodes", node))["state"] == "connected":
             confirm(f"This cuts the power of the pooled VMs of {node}, and restarts them on other hosts.")
         else:
@@ -360,12 +362,12 @@ def lost(
         output.note("next: `better-compute pools fences` shows where its pooled VMs restart")
         return
     output.console.print(f"{node}: lost and disabled")
-    rest = f"recover or delete what `better-compute instances list --node {node}` shows, then `nodes forget {node}`"
+    steps = f"recover or delete what `better-compute instances list --node {node}` shows, then `nodes forget {node}`"
     if pools.memberships(client, [node]):
         output.note("its pooled VMs restart elsewhere once it is fenced: do not recover or delete them")
         output.note("if the machine may still run, switch it off now, or two guests may answer at one IP address")
-        rest = f"wait until `better-compute pools fences` shows their new hosts; only then {rest}"
-    output.note(f"next: {rest}")
+        steps = f"wait until `better-compute pools fences` shows their new hosts; only then {steps}"
+    output.note(f"next: {steps}")
 
 
 @app.command("list")

@@ -70,7 +70,8 @@ def send_each(names: Sequence[str], send: Callable[[str], _Answer]) -> tuple[lis
         except (Refused, Unavailable) as error:
             exit_code = output.report(error, about=output.one_line(name) if len(names) > 1 else "")
             untried = len(names) - position - 1
-            if untried and (isinstance(error, Unavailable) or error.status == Status.UNAUTHENTICATED):
+            would_fail_for_all = isinstance(error, Unavailable) or error.status == Status.UNAUTHENTICATED
+            if untried and would_fail_for_all:
                 output.note(f"nothing was sent for the {output.pluralize(untried, 'name')} after it")
                 break
     return sent, exit_code
@@ -114,11 +115,11 @@ def change_each_and_wait(
             if after_failure and instance["state"] == "failed":
                 output.note(after_failure.format(instance["name"]))
             exit_code = exit_code or output.EXIT_FAILED
-        elif _is_under_way(instance) and instance["host_away_since"]:
+        elif _is_under_way(instance) and instance["host_away_since"]:  # only without a wait
             output.note(
                 f"{instance['name']}: {_describe_offline_host(instance)}; the change is carried out when it is back"
             )
-        elif wait_ms is not None and instance["reason"] and instance["state"] in SETTLED:
+        elif wait_ms is not None and instance["reason"] and instance["state"] in SETTLED:  # a success with a remark
             output.note(f"{instance['name']}: {views.describe_reason(instance)}")
     if exit_code:
         raise typer.Exit(exit_code)
@@ -151,7 +152,7 @@ def _is_under_way(instance: Mapping[str, Any]) -> bool:
 
 def _lacks_iso(instance: Mapping[str, Any]) -> bool:
     """Return whether the instance runs without its ISO file, which has failed or is still being fetched."""
-    # Both callers have ruled out an unconfirmed change, so only that download can be under way in a running instance.
+    # Both callers have ruled out an unconfirmed change. What else keeps a running instance pending is the ISO download.
     return instance["state"] == "running" and (instance["reason"] in ISO_FAILURE_REASONS or _is_under_way(instance))
 
 

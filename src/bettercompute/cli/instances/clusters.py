@@ -89,20 +89,23 @@ def create(
     )
     client = ApiClient.from_environment(api)
     cluster = client.post(_path(booking), request)
-    failed = []
+    not_running = []
     # A cluster that is `ready` at once existed before. The request has then only replaced its deleted instances.
     if wait is not None and cluster["state"] == "ready":
         cluster |= {"instances": wait_for_each(client, cluster["instances"], wait_ms=wait)}
-        failed = [instance for instance in cluster["instances"] if instance["state"] in ("starting", "failed", "lost")]
+        not_running = [
+            instance for instance in cluster["instances"] if instance["state"] in ("starting", "failed", "lost")
+        ]
     elif wait is not None:
         path = _path(cluster["booking_id"])
         cluster = poll_until(
             lambda: client.get(path), lambda latest: latest["state"] != "creating", until_s=deadline(wait)
         )
     _print(cluster, json=json)
-    if failed:
-        name, state = failed[0]["name"], failed[0]["state"]
-        output.fail(f"{name} is {state}, not running: `better-compute instances show {name}` tells why")
+    if not_running:
+        instance_name, state = not_running[0]["name"], not_running[0]["state"]
+        hint = f"`better-compute instances show {instance_name}` tells why"
+        output.fail(f"{instance_name} is {state}, not running: {hint}")
     if cluster["state"] == "failed":
         if end_booking_on_failure or cluster["reason"] == "booking-ended":
             output.fail(f"cluster {cluster['name']} was rolled back, and its booking has ended: make another booking")

@@ -239,7 +239,9 @@ def create(
 
 
 def _guest_request_fields(isos: list[str] | None, **others: str | bool | None) -> dict[str, Any]:
-    if len(names := split_comma_values(isos) or ()) > MAX_CD_DRIVES:
+    """Return the fields that `create`, `rebuild` and `set` share: ISO files, and the guest's system and hardware."""
+    names = split_comma_values(isos) or ()
+    if len(names) > MAX_CD_DRIVES:
         raise typer.BadParameter(f"an instance has {MAX_CD_DRIVES} CD drives: give --iso at most twice")
     return drop_unset_fields({"isos": names or None, **others})
 
@@ -444,9 +446,9 @@ def rebuild(
         system_notes.print_rebuild_licences(
             client, expand_names(instance)[0], image=image, isos=request.get("isos", ())
         )
-    what = " and the volumes that the backup has" if volumes else ", but not the volumes,"
+    and_volumes = " and the volumes that the backup has" if volumes else ", but not the volumes,"
     names = confirm_instances(
-        client, expand_names(instance), f"This erases the snapshots and the disk{what} of", yes=yes
+        client, expand_names(instance), f"This erases the snapshots and the disk{and_volumes} of", yes=yes
     )
     change_each_and_wait(
         client,
@@ -462,18 +464,18 @@ def rebuild(
 
 def _cancel_rebuilds(client: ApiClient, names: Sequence[str], *, wait_ms: int | None, json: bool) -> None:
     """Cancel the rebuilds, and report the instances whose new disk already exists."""
-    # By instance id, the `rebuilds` counter of each rebuild that is still under way. A successful cancel lowers the
-    # counter, so an unchanged one means that the cancel has not taken effect.
-    pending: dict[str, int] = {}
+    # An instance's `rebuilds` counter includes a rebuild that is under way. A successful cancel lowers the counter, so
+    # an unchanged one means that the cancel has not taken effect.
+    rebuilds_before: dict[str, int] = {}
 
     def send(name: str) -> dict[str, Any]:
         answer: dict[str, Any] = client.post(path_of("instances", name, "rebuild", "cancel"), {})
         if answer.get("rebuilding"):
-            pending[answer["instance_id"]] = answer["rebuilds"]
+            rebuilds_before[answer["instance_id"]] = answer["rebuilds"]
         return answer
 
     outcomes = change_each_and_wait(client, names, send, wanted=SETTLED, wait_ms=wait_ms, json=json)
-    not_cancelled = [vm["name"] for vm in outcomes if pending.get(vm["instance_id"]) == vm["rebuilds"]]
+    not_cancelled = [vm["name"] for vm in outcomes if rebuilds_before.get(vm["instance_id"]) == vm["rebuilds"]]
     if not_cancelled and wait_ms is None:
         output.note("the cancel is requested, and comes too late if the new disk exists: --wait gives the outcome")
     elif not_cancelled:
@@ -662,7 +664,7 @@ def set_instance(
     send = partial(_send_change, client, request=request, why=why)
     advise = partial(system_notes.print_instance_notes, client) if iso or os or licence else None
     outcomes = change_each_and_wait(client, names, send, wanted=SETTLED, wait_ms=wait, json=json, advise=advise)
-    # The note says that no guest is restarted, which would mislead with options that start or stop the guest.
+    # The note below says that no guest is restarted, which would mislead with options that start or stop the guest.
     may_start_or_stop = restart or start or suspended is not None
     if wait is None and not json and not may_start_or_stop:
         _note_if_unconfirmed(outcomes)
@@ -730,13 +732,13 @@ def _note_if_unconfirmed(outcomes: Sequence[Mapping[str, Any]]) -> None:
 
 def _plan_settings(option_names: list[str]) -> list[str]:
     """Return the API's names for the options that --from-plan names."""
-    names = {SETTINGS[name].option.removeprefix("--"): name for name in LIMITS}
-    names |= {"deny-out": "deny_out", "backup-plan": "backup_plan"}
+    field_by_option = {SETTINGS[name].option.removeprefix("--"): name for name in LIMITS}
+    field_by_option |= {"deny-out": "deny_out", "backup-plan": "backup_plan"}
     if "all" in option_names:
-        return list(names.values())
-    if not option_names or not set(option_names) <= names.keys():
-        raise typer.BadParameter(f"--from-plan takes `all`, or any of {', '.join(names)}")
-    return [names[option] for option in option_names]
+        return list(field_by_option.values())
+    if not option_names or not set(option_names) <= field_by_option.keys():
+        raise typer.BadParameter(f"--from-plan takes `all`, or any of {', '.join(field_by_option)}")
+    return [field_by_option[option] for option in option_names]
 
 
 @app.command()

@@ -94,18 +94,18 @@ def enable_nodes_and_wait(
     hosts = _enable_new_nodes(client, node_ids, runtime=runtime)
     # A pending `spec.allow` command means that approvers have yet to allow the node to host instances. Do not wait for
     # such a node: they can sign only once the stack is running.
-    awaits_approval = {
+    unapproved_node_ids = {
         command["node_id"] for command in client.pages("/v1/commands", kind="spec.allow", state="pending")
     }
-    hosts = [host for host in hosts if host["enabled"] and host["node_id"] not in awaits_approval]
-    if awaits_approval:
+    hosts = [host for host in hosts if host["enabled"] and host["node_id"] not in unapproved_node_ids]
+    if unapproved_node_ids:
         output.note("some nodes wait for approvers: `better-compute approve` lists what to sign")
     until_s = time.monotonic() + _WAIT_TIMEOUT_S
     hosts = wait_until_ready(client, hosts, until_s=until_s, stopped=stopped)
 
     def have_gpus() -> bool:
-        found = {host["node_id"]: host["total"]["devices"] for host in client.get("/v1/capacity")["items"]}
-        return all(found.get(host["node_id"]) for host in hosts)
+        gpu_counts = {host["node_id"]: host["total"]["devices"] for host in client.get("/v1/capacity")["items"]}
+        return all(gpu_counts.get(host["node_id"]) for host in hosts)
 
     if gpus:  # a host may report its capacity before it has looked at its GPUs
         poll_until(lambda: stopped() or have_gpus(), bool, until_s=until_s)

@@ -191,6 +191,7 @@ def _rules_with_descriptions(rules: Sequence[Mapping[str, str]]) -> str:
 
 
 def _limits_outbound(firewall: Mapping[str, Any]) -> bool:
+    """Return whether some outgoing traffic is blocked. The single rule `out:all` allows all of it."""
     return "outbound_rules" in firewall and [rule["rule"] for rule in firewall["outbound_rules"]] != ["out:all"]
 
 

@@ -132,9 +132,11 @@ class _Check:
         self._lease_path = lease_path
         self.rows: list[dict[str, str]] = []
         self._vm: Mapping[str, Any] = {}
-        # Each is empty until a step sets it. `_gpu_report` is the output of `findings.GPU_SCRIPT` in the guest.
-        self._ssh_user = self._gpu_report = self._test_file_text = self._backup_image = ""
-        self._directly = False
+        # Each is empty until a step sets it.
+        self._ssh_user = self._test_file_text = self._backup_image = ""
+        self._gpu_report = ""
+        """The output of `findings.GPU_SCRIPT` in a guest. `_pass_through` sets it for the `nvidia-smi` step."""
+        self._bypasses_tunnel = False
         """Whether ssh connects to the guest's IP address, because its host opens no tunnel."""
         self._is_reachable_by_address = False
         """Whether a login at the guest's public IP address has worked."""
@@ -145,7 +147,7 @@ class _Check:
         has_booted = self._step("boot", partial(self._boot_first, approval_batch_id))
         can_log_in = self._step("login", self._log_in, possible=has_booted)
         self._step("address", self._log_in_by_address, possible=can_log_in)
-        can_still_log_in = can_log_in
+        can_still_log_in = can_log_in  # a failed restore leaves no guest to migrate, but the GPU steps boot their own
         if self._step("backup", self._back_up, possible=can_log_in):
             can_still_log_in = self._step("restore", self._restore)
         self._step("migration", self._migrate, possible=can_still_log_in)
@@ -212,8 +214,8 @@ class _Check:
             )
         return answer
 
-    def _vm_path(self, *more: str) -> str:
-        return path_of("instances", self._vm["instance_id"], *more)
+    def _vm_path(self, *segments: str) -> str:
+        return path_of("instances", self._vm["instance_id"], *segments)
 
     def _refresh_vm(self) -> Mapping[str, Any]:
         """Fetch the test VM's current state. Abort the step if the VM can no longer run."""
@@ -237,6 +239,7 @@ class _Check:
             problem = "approvers must allow the node to host instances"
             return Finding(SKIPPED, "approval-required", f"{problem}: better-compute approve {approval_batch_id}")
         self._log("waiting for the host's report")
+        # The answer to a renewal of the lease also says why the host takes no VM yet.
         renew = partial(self._client.patch, self._lease_path, {})
         self._wait_for(renew, lambda lease: lease["reason"] != "not-reported", "the host's report of its capacity")
         self._boot()
@@ -267,10 +270,10 @@ class _Check:
             if SIMULATED_GUEST in f"{port} {console}":  # the runtime's name does not show that a host is simulated
                 raise _StepAborted(SKIPPED, "simulated", "the host only simulates its guests")
             self._ssh_user = self._choose_user(vm, console or "")
-            self._directly = not isinstance(port, SshPortState)
-            if port is SshPortState.OPEN or (self._directly and vm["login"]["address"]):
+            self._bypasses_tunnel = not isinstance(port, SshPortState)
+            if port is SshPortState.OPEN or (self._bypasses_tunnel and vm["login"]["address"]):
                 self._access.forget_host_key()
-                ssh_error = self._access.run(vm, "true", user=self._ssh_user, directly=self._directly).error
+                ssh_error = self._access.run(vm, "true", user=self._ssh_user, directly=self._bypasses_tunnel).error
                 if not ssh_error:
                     return passed(f"as {self._ssh_user}, with an SSH key")
             # Shorten the wait once the log shows a finished boot. After a reboot, that could be an earlier boot's line.
@@ -295,7 +298,7 @@ class _Check:
         return stated_user or self._ssh_user or "root"
 
     def _run_in_guest(self, script: str) -> str:
-        ran = self._access.run(self._vm, script, user=self._ssh_user, directly=self._directly)
+        ran = self._access.run(self._vm, script, user=self._ssh_user, directly=self._bypasses_tunnel)
         if ran.error:
             self._refresh_vm()  # aborts with the real cause if the VM has stopped
             raise _StepAborted(
@@ -419,7 +422,7 @@ class _Check:
         is_sold = gpu["allocation_id"] and gpu["instance_id"] != self._vm["instance_id"]
         if is_sold:
             return Finding(SKIPPED, "gpu-sold", "an instance or a booking has it: check it when it is free")
-        self._delete_vm()
+        self._delete_vm()  # the VM of the earlier steps: the check may have only one at a time
         for turn in ("first", "second"):
             try:
                 self._wait_until_gpu_clean(address)
@@ -432,8 +435,10 @@ class _Check:
             except _StepAborted as ended:
                 return ended.finding._replace(message=f"with its {turn} guest, {ended.finding.message}")
             # Keep the first guest's report if it shows a driver failure, so that the second cannot hide it.
-            earlier = findings.evaluate_nvidia_driver(self._gpu_report, count=findings.count_nvidia_gpus(printed))
-            if earlier.outcome != FAILED:
+            earlier_finding = findings.evaluate_nvidia_driver(
+                self._gpu_report, count=findings.count_nvidia_gpus(printed)
+            )
+            if earlier_finding.outcome != FAILED:
                 self._gpu_report = printed
             self._delete_vm()
         self._wait_until_gpu_clean(address)
