@@ -66,6 +66,7 @@ def exit_code_of(command: Mapping[str, Any]) -> int | None:
 def has_streams(command: Mapping[str, Any]) -> bool:
     """Return whether the node has reported stdout and stderr. Otherwise there is at most the live output."""
     result = command["result"]
+    # The JSON of a result omits an exit code of 0, so the reason must tell too that the program ran to its end.
     return result is not None and (command["reason"] in {"", EXIT_CODE} or "exit_code" in result)
 
 
@@ -198,13 +199,13 @@ class Report:
     answered: int = 0
     # Keyed by the text of `describe_failure`, so the key "" has the nodes that succeeded.
     _nodes_by_failure: dict[str, list[str]] = field(default_factory=dict)
-    _outputs: dict[_DistinctOutput, list[str]] = field(default_factory=dict)
+    _nodes_by_output: dict[_DistinctOutput, list[str]] = field(default_factory=dict)
     # Keyed by the reason why the output files of --out are incomplete.
     _nodes_by_problem: dict[str, list[str]] = field(default_factory=dict)
     # Keyed by the text of `left_running_note`.
     _nodes_by_note: dict[str, list[str]] = field(default_factory=dict)
-    # Set if more output can be downloaded than the report shows.
-    _shortened_batch_id: str = ""
+    # The run's id if more output can be downloaded than the report shows, and otherwise empty.
+    _batch_with_more_output: str = ""
 
     @property
     def has_incomplete_output(self) -> bool:
@@ -218,26 +219,27 @@ class Report:
 
     def add(self, command: Mapping[str, Any]) -> None:
         """Add the command of a node."""
-        failure = self._count(command)
+        failure = self._record_outcome(command)
         for name in STREAMS:
             stream = stream_of(command, name)
             if stream.data:
-                self._outputs.setdefault(_DistinctOutput(failure, name, stream), []).append(command["node_id"])
+                self._nodes_by_output.setdefault(_DistinctOutput(failure, name, stream), []).append(command["node_id"])
             # `kept_bytes` is set if more of the stream than its tail was stored for download.
             if int((command["result"] or {}).get(name, {}).get("kept_bytes", 0)):
-                self._shortened_batch_id = command["batch_id"]
+                self._batch_with_more_output = command["batch_id"]
 
     def add_saved(self, command: Mapping[str, Any], *, problem: str) -> None:
         """Add the command of a node whose output went into files. `problem` says why the files are incomplete."""
-        self._count(command)
+        self._record_outcome(command)
         if problem:
             self._nodes_by_problem.setdefault(problem, []).append(command["node_id"])
 
-    def _count(self, command: Mapping[str, Any]) -> str:
+    def _record_outcome(self, command: Mapping[str, Any]) -> str:
         """Record how a command ended, and return its failure text, which is empty for a success."""
         failure = describe_failure(command, left_out=self.left_out)
         self.total += 1
-        self.answered += command["state"] in TERMINAL and command["id"] not in self.left_out
+        if command["state"] in TERMINAL and command["id"] not in self.left_out:
+            self.answered += 1
         self._nodes_by_failure.setdefault(failure, []).append(command["node_id"])
         if note := left_running_note(command):
             self._nodes_by_note.setdefault(note, []).append(command["node_id"])
@@ -245,15 +247,15 @@ class Report:
 
     def print(self) -> None:
         """Print the outputs, the most common first and failures last. Then list the failed nodes."""
-        ordered = sorted(self._outputs.items(), key=_report_order)
+        ordered = sorted(self._nodes_by_output.items(), key=_report_order)
         lines_max = max(LINES_MIN, LINES_MAX // max(1, len(ordered))) if output.on_terminal() else None
         for (failure, name, stream), node_ids in ordered:
             remarks = ", ".join(part for part in (failure, "" if name == "stdout" else name) if part)
             heading = fold(node_ids) + (f" ({remarks})" if remarks else "")
             self._print_output(heading, name, stream, lines_max=lines_max)
-        if self._shortened_batch_id:
+        if self._batch_with_more_output:
             output.note(
-                f"the whole output: better-compute commands output --batch {self._shortened_batch_id} --out DIR"
+                f"the whole output: better-compute commands output --batch {self._batch_with_more_output} --out DIR"
             )
         output.note(f"{self.succeeded} of {self.total} succeeded")
         for note, node_ids in self._nodes_by_note.items():

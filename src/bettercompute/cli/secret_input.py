@@ -49,8 +49,8 @@ def read_value(name: str, file: Path | None, *, limit_bytes: int) -> bytes:
             f"the value of {name} contains NUL bytes, which no program can get in a variable: encode binary data with "
             "base64, and pipe UTF-16 text in, which converts it"
         )
-    if oddity := _oddity(value):
-        output.note(f"the value of {name} {oddity}")
+    if mistake := _likely_mistake(value):
+        output.note(f"the value of {name} {mistake}")
     return value
 
 
@@ -58,7 +58,7 @@ def _refuse(sentence: str) -> NoReturn:
     output.fail(sentence, code=output.EXIT_USAGE)
 
 
-def _oddity(value: bytes) -> str:
+def _likely_mistake(value: bytes) -> str:
     """Describe a likely mistake in the value, such as a trailing line break. Empty if there is none."""
     fix = "which --file keeps; to remove it, pipe the file in"
     if value.startswith(_BYTE_ORDER_MARKS):
@@ -79,6 +79,7 @@ def _oddity(value: bytes) -> str:
 
 
 def _from_pipe(data: bytes) -> bytes:
+    """Convert text to UTF-8 with Unix line endings and no byte-order mark. A single line loses its line break."""
     try:
         converted = files.decode(data).encode()
     except ValueError:
@@ -104,6 +105,7 @@ def _from_terminal(name: str, *, limit_bytes: int) -> bytes:
     no_echo[6][termios.VMIN], no_echo[6][termios.VTIME] = 1, 0
     erase_key, kill_line_key, eof_key = (original[6][key] for key in (termios.VERASE, termios.VKILL, termios.VEOF))
     typed = b""
+    typed_bytes_max = 2 * limit_bytes  # editing keys and the line end count here, but not in the value
     has_line_ended = False
     termios.tcsetattr(terminal, termios.TCSAFLUSH, no_echo)
     try:
@@ -115,16 +117,15 @@ def _from_terminal(name: str, *, limit_bytes: int) -> bytes:
             if not chunk:
                 _refuse("the terminal was closed: nothing was stored")
             has_line_ended = has_line_ended or any(key in chunk for key in (b"\n", b"\r", eof_key))
-            typed = (typed + chunk)[: 2 * limit_bytes]
+            typed = (typed + chunk)[:typed_bytes_max]
     finally:
         termios.tcsetattr(terminal, termios.TCSAFLUSH, original)
         sys.stderr.write("\n")
-    # The input was truncated. The caller refuses it as too long.
-    if len(typed) == 2 * limit_bytes:
+    if len(typed) == typed_bytes_max:  # truncated: the caller refuses it as too long
         return typed
     line = typed.rstrip(b"\r\n" + eof_key)
-    # Refuse several lines, and also the first line of a PEM block whose other lines have not arrived.
-    if b"\n" in line or b"\r" in line or (line.startswith(b"-----BEGIN ") and b"-----END " not in line):
+    is_unfinished_pem_block = line.startswith(b"-----BEGIN ") and b"-----END " not in line
+    if b"\n" in line or b"\r" in line or is_unfinished_pem_block:
         _refuse("the prompt takes one line, so nothing was stored: for several lines, pipe them in or name a --file")
     return _edited(line, erase_key=erase_key, kill_line_key=kill_line_key)
 

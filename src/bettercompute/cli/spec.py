@@ -24,7 +24,7 @@ app = typer.Typer(no_args_is_help=True, help="Desired state of nodes.")
 
 SPEC_BYTES_MAX = 2 << 20
 POLL_S = 0.5
-# The states that end a wait. `parked`: the node cannot apply the spec.
+# The states that end a wait. `parked`: the node cannot apply the spec. `replaced`: there is a newer generation.
 SETTLED = frozenset({"applied", "parked", "replaced"})
 
 Generation = Annotated[int | None, typer.Option(min=1, help="An older generation. Default: the newest.")]
@@ -180,6 +180,7 @@ def _read_both_sides(
         validated = client.put(_path(node_id), {"spec": draft, "dry_run": True})
         return before, {"generation": None, "spec": validated["spec"]}
     if from_generation is None:
+        # A node without a spec has generation 0, but `before` must be at least 1.
         older = client.get(f"{_path(node_id)}/history", before=max(1, after["generation"]), limit=1)["items"]
         if not older:
             return nothing, after
@@ -204,8 +205,9 @@ def _wait(client: ApiClient, node_id: str, generation: int, *, until_s: float) -
 
 
 def _is_replaced(status: dict[str, Any], generation: int) -> bool:
-    """Return whether a newer generation was set. Generations that only change instances do not count."""
-    # `set_generation` is the newest generation that somebody has set. An older API does not report it.
+    """Return whether somebody has set a newer generation than this one."""
+    # The control plane also raises `generation` whenever an instance on the node changes. `set_generation` leaves
+    # those generations out. An older API does not report it.
     return bool(status.get("set_generation", status["generation"]) > generation)
 
 

@@ -56,8 +56,9 @@ NODE_TIMEOUT_MS: Final = 30_000
 BCD_CONFIG: Final = Path("/etc/bcd/config.toml")
 
 _SERVER_UNITS: Final = ("better-compute.service", "better-compute-*")
-# The payload of the `logs.collect` command for each file. The filter `contains` makes a node read backwards from the
-# newest line, so services.log has one that matches every line. Without it, an older journalctl starts at `since_ms`.
+# The payload of the `logs.collect` command for each file. Only with a `contains` filter is a node sure to read
+# backwards from the newest line; without one, an older journalctl starts at `since_ms`. So services.log has the filter
+# ": ", which every line matches.
 _NODE_LOGS: Final[dict[str, dict[str, Any]]] = {
     "services.log": {"units": ["bcd.service", *_SERVER_UNITS], "contains": ": "},
     "kernel.log": {"contains": " kernel: ", "priority_max": 4},
@@ -99,20 +100,20 @@ def support_bundle(
     names = _named_nodes(node or [], selector)
     output.run(lambda: _check_target(file, replace=replace))
     bundle.add_this_machine(config)
-    with bundle.part("everything from the API"):
+    with bundle.optional_part("everything from the API"):
         bundle.add_fleet(ApiClient.from_environment(api), names, selector)
-    contents = bundle.filtered()
+    contents = bundle.filtered()  # secrets are removed and names anonymized only here
     output.run(lambda: _write(file, contents, replace=replace))
     sizes = {name: len(data) for name, data in contents.items()}
     if as_json:
-        missing = [{"what": what, "why": redacted(why)} for what, why in bundle.gaps]
+        missing = [{"what": what, "why": redacted(why)} for what, why in bundle.missing_parts]
         output.print_json({"file": str(file), "size_bytes": sizes, "missing": missing})
     else:
         output.print_table(("file", "size"), [(name, format_size(size)) for name, size in sizes.items()], empty="")
-    for what, why in bundle.gaps:
+    for what, why in bundle.missing_parts:
         output.note(redacted(f"missing: {what}: {why}"))
     for node_id in bundle.node_ids:
-        output.note(f"{node_id} is called {bundle.privacy.text(node_id)} in the archive")
+        output.note(f"{node_id} is called {bundle.redactor.text(node_id)} in the archive")
     output.note(f"Wrote {file}. Nothing was sent: read it before you share it.")
 
 
@@ -163,9 +164,9 @@ class _Bundle:
     """Collects the parts of the archive, each a log or decoded JSON. They are unredacted until `filtered` runs."""
 
     def __init__(self, *, since: datetime) -> None:
-        self.privacy = BundleRedactor()
+        self.redactor = BundleRedactor()
         # Pairs of (what is missing, why).
-        self.gaps: list[tuple[str, str]] = []
+        self.missing_parts: list[tuple[str, str]] = []
         self.node_ids: list[str] = []
         # Keyed by node id and file name. The node id is empty for parts that belong to no node.
         self._parts: dict[tuple[str, str], Any] = {}
@@ -173,49 +174,49 @@ class _Bundle:
         self._deadline_s = time.monotonic() + COLLECT_TIMEOUT_S
 
     @contextlib.contextmanager
-    def part(self, what: str) -> Iterator[None]:
+    def optional_part(self, what: str) -> Iterator[None]:
         """List a failure of the block as missing, and go on."""
         try:
             yield
         except BetterComputeError as error:
-            self.gaps.append((what, error.message))
+            self.missing_parts.append((what, error.message))
         except (_MissingError, OSError, ValueError, subprocess.TimeoutExpired) as error:
-            self.gaps.append((what, str(error)))
+            self.missing_parts.append((what, str(error)))
 
     def add_this_machine(self, config: Path | None) -> None:
         """Add the versions, and the configuration and the logs of what runs here."""
-        self.privacy.add_name(platform.node())
+        self.redactor.add_name(platform.node())
         versions = {"version": bettercompute.__version__, "commit": own_commit(), "kernel": platform.release()}
         with contextlib.suppress(OSError):
             versions["os_name"] = platform.freedesktop_os_release()["PRETTY_NAME"]
         self._parts["", "versions.json"] = versions | {"python_version": platform.python_version()}
         if config is None:
             why = "this machine has no configuration file: run the command on the server, or give --config"
-            self.gaps.append(("the server's configuration and journal", why))
+            self.missing_parts.append(("the server's configuration and journal", why))
         else:
-            with self.part("server/journal.log"):
+            with self.optional_part("server/journal.log"):
                 self._add_journal("server/journal.log", _SERVER_UNITS)
-            with self.part("server/config.json"):
+            with self.optional_part("server/config.json"):
                 values = self._add_config("server/config.json", config)
                 database = values.get("database")
                 # Without a DSN the database is the embedded one, whose log is on this machine.
                 has_dsn = isinstance(database, dict) and database.get("dsn")
                 if not has_dsn:
-                    with self.part("server/postgres.log"):
+                    with self.optional_part("server/postgres.log"):
                         self._add_postgres_log(str(values.get("state_dir", "/var/lib/better-compute")))
         if os.path.lexists(BCD_CONFIG.parent):
-            with self.part("bcd/journal.log"):
+            with self.optional_part("bcd/journal.log"):
                 self._add_journal("bcd/journal.log", ("bcd.service",))
-            with self.part("bcd/config.json"):
+            with self.optional_part("bcd/config.json"):
                 self._add_config("bcd/config.json", BCD_CONFIG)
 
     def _add_config(self, name: str, path: Path) -> dict[str, Any]:
         with contextlib.suppress(OSError, ValueError):
-            self.privacy.add_passwords(files.read(path.with_name("environment")))
+            self.redactor.add_passwords(files.read(path.with_name("environment")))
         text = files.read(path)
-        self.privacy.add_passwords(text)  # before parsing, which fails for an invalid file
+        self.redactor.add_passwords(text)  # before parsing, which fails for an invalid file
         values = files.parse_toml(text)
-        self._parts["", name] = self.privacy.settings(values)
+        self._parts["", name] = self.redactor.settings(values)
         return values
 
     def _add_journal(self, name: str, units: tuple[str, ...]) -> None:
@@ -226,11 +227,11 @@ class _Bundle:
             done = subprocess.run(argv, stdout=spool, stderr=subprocess.PIPE, timeout=JOURNAL_TIMEOUT_S, check=False)
             spool.seek(0)
             data = spool.read(LOG_BYTES_MAX)
-        newest_first = data.decode(errors="replace").split("\n")[:-1]
+        newest_first = data.decode(errors="replace").split("\n")[:-1]  # the last item is empty, or a truncated line
         if newest_first:
             self._parts["", name] = "\n".join(reversed(newest_first))
         if len(data) == LOG_BYTES_MAX or len(newest_first) >= JOURNAL_LINES_MAX:
-            self.gaps.append((f"older lines of {name}", f"only the last {len(newest_first)} lines fit"))
+            self.missing_parts.append((f"older lines of {name}", f"only the last {len(newest_first)} lines fit"))
         if done.returncode or done.stderr:
             raise _MissingError(f"journalctl says: {done.stderr[:500].decode(errors='replace').strip() or 'nothing'}")
         if not newest_first:
@@ -248,10 +249,11 @@ class _Bundle:
         """Add what the API knows, and the logs of the chosen nodes."""
         client.get("/healthz")  # if the API is down, fail once here and not for each part
         for name in ("doctor", "gateways"):
-            with self.part(f"{name}.json"):
+            with self.optional_part(f"{name}.json"):
                 self._parts["", f"{name}.json"] = self._get(client, f"/v1/{name}")
         if selector is not None:
-            with self.part("the nodes of --selector"):
+            # With too many matches, the error only adds a note: `names` is set by then, and its first nodes are used.
+            with self.optional_part("the nodes of --selector"):
                 page = self._get(client, "/v1/nodes", selector=selector, limit=NODES_MAX + 1)
                 names = [node["node_id"] for node in page["items"]]
                 if not 0 < len(names) <= NODES_MAX:
@@ -259,16 +261,18 @@ class _Bundle:
         # The id of each log command, by (node id, file name).
         commands: dict[tuple[str, str], str] = {}
         for node_id in names[:NODES_MAX]:
-            self.privacy.add_name(node_id)
-            with self.part(f"the logs of {node_id}"):
+            self.redactor.add_name(node_id)
+            with self.optional_part(f"the logs of {node_id}"):
                 commands |= self._request_node_logs(client, node_id)
         if self.node_ids:
-            self.gaps.append(("the nodes' configuration files", "bcd does not send them: run the command on the node"))
+            self.missing_parts.append(
+                ("the nodes' configuration files", "bcd does not send them: run the command on the node")
+            )
         for listing, query in _LISTINGS_WITH_NAMES.items():
-            with self.part(f"the names of {listing}, so one that consists of ordinary words may remain"):
+            with self.optional_part(f"the names of {listing}, so one that consists of ordinary words may remain"):
                 self._learn_names(client, listing, query)
         for (node_id, name), command_id in commands.items():
-            with self.part(f"{name} of {node_id}"):
+            with self.optional_part(f"{name} of {node_id}"):
                 self._add_node_log(client, node_id, name, command_id)
 
     def _get(self, client: ApiClient, path: str, **query: Any) -> Any:
@@ -281,7 +285,8 @@ class _Bundle:
 
     def _request_node_logs(self, client: ApiClient, node_id: str) -> dict[tuple[str, str], str]:
         """Add a node's details, and start its log commands. Return their ids by (node id, file name)."""
-        node = self._parts[node_id, "node.json"] = self._get(client, path_of("nodes", node_id))
+        node = self._get(client, path_of("nodes", node_id))
+        self._parts[node_id, "node.json"] = node
         self.node_ids.append(node_id)
         if node["state"] != "connected":
             raise _MissingError(f"the node is {node['state']}: read `journalctl -u bcd` there")
@@ -312,38 +317,45 @@ class _Bundle:
             offset = page["next_offset"]
         self._parts[node_id, name] = data.decode(errors="replace")
         result = command["result"] or {}
-        self.gaps += [(f"{name} of {node_id}", gap["reason"]) for gap in result.get("unreadable", ())]
+        self.missing_parts += [(f"{name} of {node_id}", gap["reason"]) for gap in result.get("unreadable", ())]
         if result.get("truncated"):
-            self.gaps.append((f"older lines of {name} of {node_id}", "a node sends only the last 64 KiB"))
+            self.missing_parts.append((f"older lines of {name} of {node_id}", "a node sends only the last 64 KiB"))
 
     def _learn_names(self, client: ApiClient, listing: str, query: dict[str, Any]) -> None:
         """Register the names in an API listing with the redactor, so that it replaces them everywhere."""
         self._check_time()
         # `add_name` replaces even a name that is an ordinary word. `add_title` leaves ordinary words alone.
-        add = self.privacy.add_name if listing == "customers" else self.privacy.add_title
+        add = self.redactor.add_name if listing == "customers" else self.redactor.add_title
         items = client.pages(f"/v1/{listing}", **query)
         for item in islice(items, NAMES_MAX):
             self._check_time()
             for field in ("name", "title", "hostname", "serial"):
                 add(item.get(field) or "")
-            self.privacy.add_name(item.get("owner") or "")
+            self.redactor.add_name(item.get("owner") or "")
         if next(items, None):
             raise _MissingError(f"there are more than {NAMES_MAX}")
 
     def filtered(self) -> dict[str, bytes]:
         """Return the redacted files of the archive by name, beginning with a README.txt that lists them."""
         for content in self._parts.values():
-            self.privacy.learn(content)
+            self.redactor.learn(content)
         contents = {}
         for (node_id, name), content in self._parts.items():
-            path = f"nodes/{self.privacy.text(node_id)}/{name}" if node_id else name
+            path = f"nodes/{self.redactor.text(node_id)}/{name}" if node_id else name
             if isinstance(content, str):
-                contents[path] = self.privacy.log(content).encode()
+                contents[path] = self.redactor.log(content).encode()
             elif len(json.dumps(content)) > JSON_BYTES_MAX:
-                self.gaps.append((f"{node_id} {name}".strip(), f"it is larger than {format_size(JSON_BYTES_MAX)}"))
+                self.missing_parts.append(
+                    (f"{node_id} {name}".strip(), f"it is larger than {format_size(JSON_BYTES_MAX)}")
+                )
             else:
-                contents[path] = json.dumps(self.privacy.json(content), indent=1).encode() + b"\n"
+                contents[path] = json.dumps(self.redactor.json(content), indent=1).encode() + b"\n"
         lines = [f"A support bundle of better-compute {bettercompute.__version__}.", _ABOUT, "", "It holds:"]
         lines += [f"  {name} ({format_size(len(data))})" for name, data in contents.items()]
-        lines += ["", "Missing:", *(f"  {self.privacy.text(f'{what}: {why}')}" for what, why in self.gaps), ""]
+        lines += [
+            "",
+            "Missing:",
+            *(f"  {self.redactor.text(f'{what}: {why}')}" for what, why in self.missing_parts),
+            "",
+        ]
         return {"README.txt": "\n".join(lines).encode(errors="replace"), **contents}

@@ -128,30 +128,29 @@ class Table:
         remaining = iter(rows)
         layout = _Layout()
         while page := list(islice(remaining, PAGE_ROWS)):
-            # `cells` is a list of columns, not of rows: most columns have few distinct values, and `_lines` then pads
-            # and paints each distinct value only once.
+            # Work by column, not by row: most columns have few distinct values, which `_lines` pads and paints once.
             values_by_column = zip(*page, strict=True)
-            cells = [
-                [text or "-" for text in _printable_cells(list(map(column.show, values)))]
-                for column, values in zip(self._columns, values_by_column, strict=True)
+            cells_by_column = [
+                _terminal_cells(column, values) for column, values in zip(self._columns, values_by_column, strict=True)
             ]
-            needed = self._layout(cells, line_width=room)
+            needed = self._layout(cells_by_column, line_width=room)
             if not layout.accommodates(needed):
                 layout = needed
                 titles = [[(column.title or column.name).upper()] for column in self._columns]
                 yield _lines(titles, layout, paint=lambda _, text: paint(text, "bold"))
-            yield _lines(cells, layout, paint=partial(self._coloured, paint=paint))
+            yield _lines(cells_by_column, layout, paint=partial(self._coloured, paint=paint))
 
     def _coloured(self, index: int, text: str, *, paint: Callable[[str, str], str]) -> str:
         colour = _STATE_COLOURS.get(text.partition(" ")[0]) if self._columns[index].state else None
         return paint(text, colour) if colour else text
 
-    def _layout(self, cells: Sequence[Sequence[str]], *, line_width: int | None) -> _Layout:
+    def _layout(self, cells_by_column: Sequence[Sequence[str]], *, line_width: int | None) -> _Layout:
         """Choose the columns that fit, in order of importance. The first is shown even if it is empty or too wide."""
         widths: dict[int, int] = {}
         used_width = 0
         for index in self._order:
-            column, texts = self._columns[index], set(cells[index])
+            column = self._columns[index]
+            texts = set(cells_by_column[index])
             is_first = not widths
             is_empty = texts == {"-"}
             if is_empty and not is_first and line_width is not None:
@@ -168,21 +167,28 @@ class Table:
         return _Layout(widths)
 
 
-def _lines(cells: Sequence[Sequence[str]], layout: _Layout, *, paint: Callable[[int, str], str]) -> str:
-    """Return the lines for cells that are given by column. `paint` takes a column's index and a text."""
+def _terminal_cells(column: Column, values: Iterable[object]) -> list[str]:
+    """Return the values as a terminal shows them, with a dash for an empty cell."""
+    texts = _printable_cells(list(map(column.show, values)))
+    return [text or "-" for text in texts]
+
+
+def _lines(cells_by_column: Sequence[Sequence[str]], layout: _Layout, *, paint: Callable[[int, str], str]) -> str:
+    """Return the lines of the rows as one text. `paint` takes a column's index and a cell's text."""
     from rich.cells import set_cell_size
 
     columns = []
-    last = list(layout.widths)[-1]
+    last_index = list(layout.widths)[-1]
     for index, width in layout.widths.items():
         rendered_by_text = {}
-        for text in set(cells[index]):
+        for text in set(cells_by_column[index]):
             padding = width - _width(text)
             truncated = text if padding >= 0 else set_cell_size(text, width - 1) + "…"
-            ending = "\n" if index == last else " " * (max(0, padding) + GAP)
+            ending = "\n" if index == last_index else " " * (max(0, padding) + GAP)
             rendered_by_text[text] = paint(index, truncated) + ending
-        columns.append(map(rendered_by_text.__getitem__, cells[index]))
-    return "".join(chain.from_iterable(zip(*columns, strict=True)))
+        columns.append(map(rendered_by_text.__getitem__, cells_by_column[index]))
+    rows = zip(*columns, strict=True)
+    return "".join(chain.from_iterable(rows))
 
 
 def _width(text: str) -> int:

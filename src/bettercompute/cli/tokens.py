@@ -21,9 +21,9 @@ from bettercompute.cli.install_script import (
     ProxyCaFile,
     ReleaseKeys,
     WebSocketUrl,
-    explain,
     fetch_installer,
 )
+from bettercompute.cli.install_script import explain as explain_installer
 from bettercompute.cli.options import AllowedKinds, Api, Json, Wide
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import dated, relative
@@ -111,15 +111,15 @@ def create(
         )
     response = output.run(lambda: client.post("/v1/tokens", {k: v for k, v in body.items() if v is not None}))
     if installer is not None:
-        # `printf` is part of the shell, so the token is in no process's arguments.
+        # The line to paste on the machine. `printf` is part of the shell, so the token is in no process's arguments.
         response["line"] = f"printf %s {response['token']} | {installer['command']}"
     if json:
         output.print_json(response)
     else:
         output.console.print(response.get("line", response["token"]), markup=False)
-        _explain(response, uses=uses)
+        _explain_token(response, uses=uses)
         if installer is not None:
-            explain(installer)
+            explain_installer(installer)
     if response["node_id"]:
         _warn_of_replacement(client, response["node_id"])
 
@@ -138,7 +138,7 @@ def _machine_identity(
     return {name: value for name, value in identifiers.items() if value} or None
 
 
-def _explain(response: Mapping[str, Any], *, uses: int) -> None:
+def _explain_token(response: Mapping[str, Any], *, uses: int) -> None:
     """Print on standard error which machines the token admits, and what to type on the machine."""
     role = response["role"]
     machines = f"one {role}" if uses == 1 else f"{uses} machines of role {role}"
@@ -242,7 +242,7 @@ def _uses_left(token: Mapping[str, Any]) -> str:
 
 def _node(token: Mapping[str, Any]) -> str | None:
     """Return the node of a single-use token. For a multi-use token, the audit log lists the nodes."""
-    return None if token.get("uses", 1) > 1 else token["used_node_id"] or token["node_id"]
+    return None if token.get("uses", 1) > 1 else (token["used_node_id"] or token["node_id"])
 
 
 @app.command()

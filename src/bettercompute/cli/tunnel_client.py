@@ -116,7 +116,7 @@ async def open_tunnel(
                 await link.upgraded()
         except (OSError, DialFailed) as error:  # includes TimeoutError, which is an OSError
             failure = HttpError(str(error) or f"no connection within {CONNECT_TIMEOUT_S:g} s")
-            failure.__cause__ = error
+            failure.__cause__ = error  # `explain_failure` chooses its advice by the cause
             raise explain_failure(failure, address=api.address) from None
         link.send_text(json.dumps(request_fields(request)))
         tunnel = ClientTunnel(link)
@@ -152,8 +152,10 @@ class _WebSocketLink(asyncio.Protocol):
         self._fragments: list[bytes] = []
         self._messages: deque[bytes] = deque()
         self._buffered_bytes = 0
-        self._paused = False
-        self._arrived, self._writable = asyncio.Event(), asyncio.Event()
+        self._is_reading_paused = False
+        self._arrived = asyncio.Event()
+        """Set when data has arrived or the connection has ended."""
+        self._writable = asyncio.Event()
         self._writable.set()
         self._close_reason = ""
         """Why the connection ended. Empty while it is open."""
@@ -192,8 +194,8 @@ class _WebSocketLink(asyncio.Protocol):
             await self._next_arrival()
         message = self._messages.popleft()
         self._buffered_bytes -= len(message)
-        if self._paused and self._buffered_bytes <= BUFFER_BYTES_MAX // 2 and self._transport is not None:
-            self._paused = False
+        if self._is_reading_paused and self._buffered_bytes <= BUFFER_BYTES_MAX // 2 and self._transport is not None:
+            self._is_reading_paused = False
             self._transport.resume_reading()
         return message
 
@@ -244,8 +246,8 @@ class _WebSocketLink(asyncio.Protocol):
         self._protocol.receive_data(data)
         self._take_events()
         self._flush()
-        if self._buffered_bytes > BUFFER_BYTES_MAX and not self._paused and self._transport is not None:
-            self._paused = True
+        if self._buffered_bytes > BUFFER_BYTES_MAX and not self._is_reading_paused and self._transport is not None:
+            self._is_reading_paused = True
             self._transport.pause_reading()
 
     def eof_received(self) -> None:
@@ -302,7 +304,7 @@ class _WebSocketLink(asyncio.Protocol):
 
     def _keep_alive(self) -> None:
         """Send keep-alives to the API, even while local output is blocked."""
-        if self._is_silent():
+        if self._has_stopped_acknowledging():
             self._close_reason = f"the API at {self._api.address} has not answered for {UNACKNOWLEDGED_S_MAX} s"
             self._arrived.set()
             return
@@ -312,7 +314,7 @@ class _WebSocketLink(asyncio.Protocol):
     def _schedule_keep_alive(self) -> None:
         self._keep_alive_timer = asyncio.get_running_loop().call_later(self._alive_interval_s, self._keep_alive)
 
-    def _is_silent(self) -> bool:
+    def _has_stopped_acknowledging(self) -> bool:
         """Return whether the last TCP ACK is older than `UNACKNOWLEDGED_S_MAX`. False if the kernel cannot say."""
         if self._transport is None or not hasattr(socket, "TCP_INFO"):
             return False

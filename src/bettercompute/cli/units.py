@@ -96,12 +96,7 @@ def unit(name: str, paths: ServicePaths, *, command: Sequence[str], unit_name: s
     for line in template[template.index("[Unit]") :].splitlines():
         if line.startswith("ExecStart="):
             module, *arguments = command
-            # -P: do not import modules from the working directory.
-            start = [str(program(name))] if _is_release() else [sys.executable, "-P", "-m", module]
-            # With any other path in the unit, the package's next installation would rewrite the unit.
-            if _is_package(name):
-                start = [f"/usr/bin/{name}"]
-            words = [*start, *arguments, "--config", str(paths.config)]
+            words = [*_launcher(name, module=module), *arguments, "--config", str(paths.config)]
             lines.append("ExecStart=" + " ".join(map(_quoted, words)))
         elif line.startswith("EnvironmentFile="):
             lines.append("EnvironmentFile=-" + str(_environment_file(paths)).replace("%", "%%"))
@@ -112,6 +107,15 @@ def unit(name: str, paths: ServicePaths, *, command: Sequence[str], unit_name: s
         else:
             lines.append(line)
     return "\n".join(lines) + "\n"
+
+
+def _launcher(name: str, *, module: str) -> list[str]:
+    """Return the words of ExecStart that start the program, without its arguments."""
+    if _is_package(name):  # with any other path in the unit, the package's next installation would rewrite the unit
+        return [f"/usr/bin/{name}"]
+    if _is_release():
+        return [str(program(name))]
+    return [sys.executable, "-P", "-m", module]  # -P: do not import modules from the working directory
 
 
 def install(name: str, paths: ServicePaths, units: Mapping[str, str], *, user: str = "") -> list[Path]:
@@ -133,10 +137,12 @@ def install(name: str, paths: ServicePaths, units: Mapping[str, str], *, user: s
         paths.state.mkdir(mode=0o700)
         if user:
             shutil.chown(paths.state, user, group)
-    for path, text, mode in (
+    # Root owns these files. A service with an account of its own reads them through its group.
+    initial_files = (
         (paths.config, initial_configuration(name, paths), 0o640 if user else 0o644),
         (_environment_file(paths), INITIAL_ENVIRONMENT, 0o640 if user else 0o600),
-    ):
+    )
+    for path, text, mode in initial_files:
         if not path.exists():
             path.write_text(text, encoding="utf-8")
             path.chmod(mode)
@@ -147,7 +153,7 @@ def install(name: str, paths: ServicePaths, units: Mapping[str, str], *, user: s
         if unit_name == name and _package_has_unit(name, paths) and not path.exists():
             continue  # the package's own unit is enough
         if not _has_text(path, text):
-            if path.exists():
+            if path.exists():  # keep the old unit, which the operator may have edited
                 path.replace(path.with_suffix(".service.before"))
             path.write_text(text, encoding="utf-8")
         written.append(path)

@@ -53,27 +53,27 @@ def unsent_input(*, script: str | None = None) -> UnsentInput:
     is_readable = bool(select.select([descriptor], [], [], 0)[0])
     offset = os.lseek(descriptor, 0, os.SEEK_CUR) if is_file else 0
     has_data = offset < stdin_stat.st_size if is_file else _waiting_bytes(descriptor) > 0
-    # Readable without data means EOF. Only an empty pipe that is still open may deliver data later.
-    if not has_data and (is_readable or not is_pipe):
+    is_open_empty_pipe = is_pipe and not is_readable  # a pipe at EOF counts as readable
+    if not has_data and not is_open_empty_pipe:
         return UnsentInput.NONE
     try:
         caller = _caller()
-        descriptors = list((caller / "fd").iterdir())
-        shell = (caller / "exe").readlink().name
+        caller_descriptors = list((caller / "fd").iterdir())
+        caller_program = (caller / "exe").readlink().name
     except OSError:  # the caller is another user's, or the system has no /proc
         return UnsentInput.POSSIBLE if has_data else UnsentInput.NONE
     if not has_data:
-        # The pipe is empty but open. If the caller has it open too, it is a pipe that the caller gives to every
+        # Data may yet arrive. If the caller has the pipe open too, it is a pipe that the caller gives to every
         # command, as sshd and CI runners do. Otherwise a slow program earlier in a pipeline has yet to write to it.
-        caller_has_pipe = any(_is_same_file(path, stdin_stat) for path in descriptors)
+        caller_has_pipe = any(_is_same_file(path, stdin_stat) for path in caller_descriptors)
         return UnsentInput.NONE if caller_has_pipe else UnsentInput.CERTAIN
     is_inherited = _is_same_file(caller / "fd" / "0", stdin_stat)
     if not is_inherited:
         return UnsentInput.CERTAIN
-    # The caller has the same input. Check whether it is a shell that has saved its original input. A regular file at
-    # such a descriptor does not count, because the shell keeps its script there too.
-    has_saved_stdin = any(int(path.name) >= _SAVED_DESCRIPTOR_MIN and not path.is_file() for path in descriptors)
-    if shell in _REDIRECTING_SHELLS and has_saved_stdin and offset == 0:
+    # The input looks inherited, but one of `_REDIRECTING_SHELLS` may have redirected its own for this command. It has
+    # then saved its original input. A regular file does not count, because the shell keeps its script there too.
+    has_saved_stdin = any(int(path.name) >= _SAVED_DESCRIPTOR_MIN and not path.is_file() for path in caller_descriptors)
+    if caller_program in _REDIRECTING_SHELLS and has_saved_stdin and offset == 0:
         # A file at offset 0 is not feeding a `while read` loop, which would have advanced it. A here-document is a
         # pipe and has no offset, so the two cases cannot be told apart.
         return UnsentInput.CERTAIN if is_file else UnsentInput.POSSIBLE

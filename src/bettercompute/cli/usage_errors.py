@@ -23,7 +23,7 @@ EXIT_USAGE: Final = 2
 # typer vendors click without exporting its classes, so click's objects are typed `Any` in this module.
 _UsageError: type[Exception] = typer.BadParameter.__bases__[0]
 _TYPO_SIMILARITY_MIN: Final = 0.85
-_EXTRA = re.compile(r"Got unexpected extra arguments?(?:\(s\))? \((.*)\)", re.DOTALL)
+_EXTRA_ARGUMENTS = re.compile(r"Got unexpected extra arguments?(?:\(s\))? \((.*)\)", re.DOTALL)
 # Pairs of a pattern in one of click's messages and its replacement.
 _REWORDED: Final = (
     (re.compile(r"^Invalid value for '([^']+)'(?: / '[^']+')*: "), r"\1: "),
@@ -52,6 +52,7 @@ def run_with_plain_errors(main: Callable[..., Any], *arguments: Any, **options: 
     if not options.pop("standalone_mode", True):
         return main(*arguments, standalone_mode=False, **options)
     try:
+        # Outside standalone mode, click raises its errors and returns the exit code, so this function can do the rest.
         code = main(*arguments, standalone_mode=False, **options)
     except _UsageError as raised:
         error: Any = raised
@@ -96,16 +97,16 @@ def sentence(error: Any) -> str:
     if hasattr(error, "possibilities"):  # only NoSuchOption has it
         return f"{path} has no option {error.option_name}: {_suggest_option(error.option_name, command, path)}"
     if hasattr(error, "param_type"):  # only MissingParameter has it
-        return f"{path}: {_missing(error, path)}"
-    extra = _EXTRA.search(error.format_message())
-    if extra is not None:
+        return f"{path}: {_describe_missing(error, path)}"
+    if match := _EXTRA_ARGUMENTS.search(error.format_message()):
+        extra_words = match[1]
         takes_node = any("--node" in param.opts for param in command.params)
         fix = (
-            f"did you mean --node {extra[1].replace(' ', ',')}?"
+            f"did you mean --node {extra_words.replace(' ', ',')}?"
             if takes_node
             else f"`{path} --help` shows how it is used"
         )
-        return f"{path}: unexpected argument {extra[1]}; {fix}"
+        return f"{path}: unexpected argument {extra_words}; {fix}"
     return f"{path}: {_reworded_message(error)}"
 
 
@@ -131,7 +132,7 @@ def _suggest_option(option: str, command: Any, path: str) -> str:
     return f"`{path} --help` lists them"
 
 
-def _missing(error: Any, path: str) -> str:
+def _describe_missing(error: Any, path: str) -> str:
     if error.param is None:
         return _reworded_message(error)
     name = error.param.opts[0] if error.param.param_type_name == "option" else error.param.name.upper()

@@ -93,19 +93,20 @@ class OutputFolder:
     def _save_node(self, command: Mapping[str, Any], *, waits_for_node: bool) -> str:
         problems = []
         for name in STREAMS:
-            whole = self.path / f"{quote(command['node_id'], safe='')}.{name}"
+            final_path = self.path / f"{quote(command['node_id'], safe='')}.{name}"
             # The file gets its final name only when it is complete, so that partial output is never taken for all.
-            part = whole.with_name(f"{whole.name}.partial")
+            partial_path = final_path.with_name(f"{final_path.name}.partial")
             try:
-                whole.unlink(missing_ok=True)
-                part.unlink(missing_ok=True)
+                final_path.unlink(missing_ok=True)
+                partial_path.unlink(missing_ok=True)
                 if command["result"] is None:
+                    # A command that has ended without a result gets no files. The report lists it as failed.
                     problems.append("" if command["state"] in TERMINAL else "the script has not ended")
                     continue
-                with part.open("xb") as file:
+                with partial_path.open("xb") as file:
                     problem = _copy(self.connect, command, name, file.write, waits_for_node=waits_for_node)
                 if not problem:
-                    part.rename(whole)
+                    partial_path.rename(final_path)
                 problems.append(problem)
             except OSError as error:
                 problems.append(f"cannot write into {self.path}: {error.strerror}")
@@ -152,17 +153,17 @@ def _download_with_retries(
     # These three start afresh whenever data arrives.
     was_offline = False
     retry_s = RETRY_S_MIN
-    gives_up_at = time.monotonic() + RESTART_S
+    deadline_s = time.monotonic() + RESTART_S
     while True:
         try:
-            for data in _download(client, command["id"], name, from_offset=offset, is_partial=bool(why_partial)):
+            for data in _download(client, command["id"], name, from_offset=offset, accepts_partial=bool(why_partial)):
                 write(data)
                 offset += len(data)
                 was_offline = False
                 retry_s = RETRY_S_MIN
-                gives_up_at = time.monotonic() + RESTART_S
+                deadline_s = time.monotonic() + RESTART_S
         except BetterComputeError as error:
-            # CONFLICT: only a part of the output was kept. Request that part.
+            # The API refuses a stream of which the node kept only a part, until the request accepts a partial one.
             if isinstance(error, Refused) and error.reason == Reason.CONFLICT and not why_partial and not offset:
                 why_partial = error.message
                 continue
@@ -174,13 +175,13 @@ def _download_with_retries(
                 # Extend the deadline, unless the node was offline since the last data. Otherwise a node that keeps
                 # reconnecting and never sends would be polled for ever.
                 if not was_offline:
-                    gives_up_at = time.monotonic() + RESTART_S
+                    deadline_s = time.monotonic() + RESTART_S
                 continue
             is_offline = error.reason == "node-away"
             was_offline = was_offline or is_offline
             # Wait for an offline node only if the caller asks for that, or if the download has already begun.
             should_retry = isinstance(error, Unavailable) and (not is_offline or waits_for_node or offset > 0)
-            if should_retry and time.monotonic() < gives_up_at:
+            if should_retry and time.monotonic() < deadline_s:
                 if retry_s == _NOTE_AT_RETRY_S:
                     output.note(f"{command['node_id']}: waiting up to {RESTART_S:g} s: {error.message}")
                 time.sleep(retry_s)
@@ -194,17 +195,19 @@ def _download_with_retries(
 
 
 def _explain(error: BetterComputeError) -> str:
-    if error.reason == "http":  # an API without the route
+    if error.reason == "http":  # a bare HTTP error, as from an older API without the download route
         return "this control plane keeps no more: upgrade it, or use `better-compute exec`"
     if isinstance(error, Unavailable):
         return f"{error.message}, with `better-compute commands output`"
     return error.message
 
 
-def _download(client: ApiClient, command_id: str, name: str, *, from_offset: int, is_partial: bool) -> Iterator[bytes]:
+def _download(
+    client: ApiClient, command_id: str, name: str, *, from_offset: int, accepts_partial: bool
+) -> Iterator[bytes]:
     path = path_of("commands", command_id, "output", name)
     try:
-        with client.http.stream("GET", path, params={"from_offset": from_offset, "partial": is_partial}) as answer:
+        with client.http.stream("GET", path, params={"from_offset": from_offset, "partial": accepts_partial}) as answer:
             if answer.status != 200 or answer.headers.get("content-type") != "application/octet-stream":
                 raise explain_answer(HttpResponse(answer.status, answer.read(), answer.headers), address=client.address)
             while data := answer.read1(_READ_BYTES):

@@ -173,7 +173,9 @@ class Instances(Area[Transport]):
         boot_iso: str | None = None,
     ) -> InstanceShape:
         """Start the guest, unless it runs. The ISO file `boot_iso` boots before its disk."""
-        return await self._change(instance, "start", "running", in_ms(wait), key=idempotency_key, boot_iso=boot_iso)
+        return await self._change_power(
+            instance, "start", "running", in_ms(wait), key=idempotency_key, boot_iso=boot_iso
+        )
 
     @call
     async def stop(
@@ -183,7 +185,7 @@ class Instances(Area[Transport]):
 
         `force` cuts the power at once.
         """
-        return await self._change(instance, "stop", "stopped", in_ms(wait), key=idempotency_key, force=force)
+        return await self._change_power(instance, "stop", "stopped", in_ms(wait), key=idempotency_key, force=force)
 
     @call
     async def restart(
@@ -196,7 +198,7 @@ class Instances(Area[Transport]):
         boot_iso: str | None = None,
     ) -> InstanceShape:
         """Stop the guest as `stop` does, and start it as `start` does."""
-        return await self._change(
+        return await self._change_power(
             instance, "restart", "running", in_ms(wait), key=idempotency_key, force=force, boot_iso=boot_iso
         )
 
@@ -219,6 +221,7 @@ class Instances(Area[Transport]):
         changed = await self._session.once(
             InstanceShape, path_of("instances", instance, "rebuild"), body, key=idempotency_key
         )
+        # An instance that was stopped stays so after the rebuild.
         wanted = "stopped" if changed.state in {"stopping", "stopped"} else "running"
         return await self._wait(changed, wanted, wait_ms)
 
@@ -253,7 +256,7 @@ class Instances(Area[Transport]):
         If the first response was lost and the request was retried, the result's `password` is None. The guest restarts,
         unless its guest agent sets the password. Only with `wait` do you learn whether the agent succeeded.
         """
-        return await self._with_password(
+        return await self._change_with_password(
             instance, "password", given(password=password, user=user) or None, in_ms(wait), key=idempotency_key
         )
 
@@ -273,14 +276,14 @@ class Instances(Area[Transport]):
         If no SSH keys are given, the rescue system gets the instance's keys.
         """
         body = given(image=image, ssh_keys=ssh_keys, ssh_key_names=ssh_key_names)
-        return await self._with_password(instance, "rescue", body, in_ms(wait), key=idempotency_key)
+        return await self._change_with_password(instance, "rescue", body, in_ms(wait), key=idempotency_key)
 
     @call
     async def cancel_rescue(
         self, instance: str, *, wait: Duration | None = None, idempotency_key: str | None = None
     ) -> InstanceShape:
         """Boot from the instance's own disk again."""
-        return await self._with_password(instance, "rescue", {"off": True}, in_ms(wait), key=idempotency_key)
+        return await self._change_with_password(instance, "rescue", {"off": True}, in_ms(wait), key=idempotency_key)
 
     @call
     async def backup(
@@ -526,7 +529,7 @@ class Instances(Area[Transport]):
     async def _get(self, instance: str) -> InstanceShape:
         return await self._session.get(InstanceShape, path_of("instances", instance))
 
-    async def _change(
+    async def _change_power(
         self,
         instance: str,
         verb: str,
@@ -541,9 +544,10 @@ class Instances(Area[Transport]):
         changed = await self._session.once(InstanceShape, path_of("instances", instance, verb), body, key=key)
         return await self._wait(changed, wanted, wait_ms)
 
-    async def _with_password(
+    async def _change_with_password(
         self, instance: str, verb: str, body: object, wait_ms: int | None, *, key: str | None
     ) -> PasswordShape:
+        """Post to the route `password` or `rescue`, whose response is the instance with a new password, and wait."""
         changed = await self._session.once(PasswordShape, path_of("instances", instance, verb), body, key=key)
         if wait_ms is None:
             return changed
@@ -569,6 +573,7 @@ class Instances(Area[Transport]):
             within_ms=wait_ms,
         )
         is_still_pending = is_change_pending(instance.state, instance.reason)
+        # A change that restarts nothing leaves the state as it was, so only `confirmed` shows that the wait timed out.
         if not instance.confirmed and instance.state in {"running", "stopped"}:
             cause = ": it is offline" if instance.host_away_since else ""
             raise ApiError(f"the host of instance {instance.name} has not confirmed the change yet{cause}", "timeout")
@@ -576,7 +581,8 @@ class Instances(Area[Transport]):
         if instance.state == "running" and (is_still_pending or instance.reason in ISO_FAILURE_REASONS):
             problem = f"instance {instance.name} runs without its ISO file: {instance.message or instance.reason}"
             raise ApiError(problem, "timeout" if is_still_pending else instance.reason)
-        if instance.state in ({wanted} if wanted else {"running", "stopped", "off"}):
+        accepted_states = {wanted} if wanted else {"running", "stopped", "off"}
+        if instance.state in accepted_states:
             return instance
         # The change was applied, but the VM is paused because its host's disk is full.
         if wanted is _RUNNING_OR_STOPPED and is_applied_but_paused(instance.reason, pool=instance.pool):

@@ -52,7 +52,9 @@ class Backoff:
 
     async def pause(self, *, at_least_s: int = 0, sleep: Callable[[float], Awaitable[None]] | None = None) -> bool:
         """Sleep for the next pause. False: no time is left for it."""
-        if self._until_s - time.monotonic() <= at_least_s or (pause_s := next(self._pauses, None)) is None:
+        if self._until_s - time.monotonic() <= at_least_s:
+            return False
+        if (pause_s := next(self._pauses, None)) is None:
             return False
         await (sleep or self._transport.sleep)(max(at_least_s, pause_s))
         return True
@@ -193,6 +195,7 @@ class Session(Generic[Transport]):
         from bettercompute.models.operations import OperationShape
 
         async def sleep(pause_s: float) -> None:
+            """Spend the pause in a long poll of the operation. Once `operation_id` is None, only sleep."""
             nonlocal operation_id
             until_s = time.monotonic() + pause_s
             if operation_id and pause_s >= LONG_POLL_PAUSE_S_MIN:
@@ -200,10 +203,10 @@ class Session(Generic[Transport]):
                 with contextlib.suppress(BetterComputeError):  # the caller's next read reports the error
                     response = await self.transport.send("GET", target, {}, None)
                     if response.is_success and parse(OperationShape, response).state != "running":
-                        operation_id = None  # the caller may wait for more than this operation
+                        operation_id = None  # if the caller goes on waiting, further polls would return without a pause
                         return
                     if not response.is_success and response.status_code not in _TRANSIENT_STATUSES:
-                        operation_id = None
+                        operation_id = None  # a lasting refusal, as from an older API without this route
             await self.transport.sleep(max(0, until_s - time.monotonic()))
 
         return sleep
@@ -232,7 +235,7 @@ def parse(shape: type[_Shape], response: HttpResponse) -> _Shape:
 def marked(answer: _Shape, *, replayed: bool) -> _Shape:
     """Return an answer that says whether the API replayed it for a reused idempotency key, see `Model.replayed`."""
     if replayed:
-        vars(answer)["replayed"] = True
+        vars(answer)["replayed"] = True  # a cached property, not a field: this sets its cached value
     return answer
 
 
@@ -249,12 +252,16 @@ def path_of(*parts: str) -> str:
 
 def target_of(path: str, query: Mapping[str, object]) -> str:
     """Return a path with its query, in which None is left out."""
+    # A list or a tuple repeats its parameter, once for each item.
     pairs = [
         (name, _query_value(item))
         for name, value in given(**query).items()
         for item in (value if isinstance(value, list | tuple) else [value])
     ]
-    return f"{path}{'&' if '?' in path else '?'}{urlencode(pairs, errors='replace')}" if pairs else path
+    if not pairs:
+        return path
+    separator = "&" if "?" in path else "?"
+    return f"{path}{separator}{urlencode(pairs, errors='replace')}"
 
 
 def given(**fields: object) -> dict[str, object]:

@@ -33,7 +33,7 @@ _T = TypeVar("_T")
 class Blocking:
     """I/O on the command line's HTTP client. A missing answer raises `Unavailable`, or `Refused` if TLS is at fault.
 
-    With `waits_for_limit=False`, that client returns a 429 instead of waiting and repeating the request.
+    `waits_for_limit=False` makes that client return a 429 at once, because `Session` does the waiting and retrying.
     """
 
     def __init__(self, address: str, http: HttpClient) -> None:
@@ -101,9 +101,9 @@ class Asyncio:
         self.address = address
         self._loop: object = None
         proxy = None
-        if found := http.route.proxy:
-            headers = {"proxy-authorization": found.authorization} if found.authorization else {}
-            proxy = httpx.Proxy(f"http://{authority_of(found.host, found.port)}", headers=headers)
+        if configured := http.route.proxy:
+            headers = {"proxy-authorization": configured.authorization} if configured.authorization else {}
+            proxy = httpx.Proxy(f"http://{authority_of(configured.host, configured.port)}", headers=headers)
         # Without TLS the context is not used, and the default one would take long to load its CAs.
         context = http.route.context or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self._http = httpx.AsyncClient(

@@ -46,7 +46,7 @@ HEADERS: Final = {
     # Browsers revalidate every file, so that they never mix files from two releases.
     "cache-control": "no-cache",
 }
-# noVNC draws cursors and JPEG tiles from `data:` URLs.
+# For the pages that show a VM's screen, including the portal's: noVNC draws cursors and JPEG tiles from `data:` URLs.
 _SCREEN_HEADERS: Final = HEADERS | {_POLICY: HEADERS[_POLICY].replace("img-src 'self'", "img-src 'self' data:")}
 # An SVG that is opened by its URL is a page of this origin. The sandbox keeps its scripts from running.
 _IMAGE_HEADERS: Final = HEADERS | {
@@ -55,6 +55,8 @@ _IMAGE_HEADERS: Final = HEADERS | {
 
 
 class _Files(StaticFiles):
+    """The files of `WEB`. `file_of` maps a URL path below the mount point to a file's name."""
+
     def __init__(self, file_of: Callable[[str], str]) -> None:
         super().__init__(directory=WEB)
         self._file_of = file_of
@@ -89,11 +91,11 @@ class _PortalFiles(_Files):
             if self._assets is None:
                 self._assets = await asyncio.to_thread(read_assets, WEB)
             assets = self._assets
-        folder = f"static/{assets.version}/"
+        versioned_folder = f"static/{assets.version}/"
         if name == _PORTAL_PAGE:
-            page = self._page.replace("static/", folder).encode()
-            return _body_or_304(request, page, "text/html", _SCREEN_HEADERS | _etag(page))
-        if path.startswith(folder) and name in assets.compressed:
+            page = self._page.replace("static/", versioned_folder).encode()
+            return _body_or_304(request, page, "text/html", _SCREEN_HEADERS | _etag_header(page))
+        if path.startswith(versioned_folder) and name in assets.compressed:
             return assets.response(name, accept_encoding=request.headers.get("accept-encoding", ""))
         # A tab that was opened before an upgrade asks for another version. It gets the current file, which
         # the browser must revalidate.
@@ -163,7 +165,7 @@ def portal_routes(brand: Brand) -> list[BaseRoute]:
 def _static_route(path: str, content: str | bytes, media_type: str, headers: dict[str, str]) -> Route:
     """Serve content that changes only with a restart. A browser that has it is not sent it again."""
     body = content.encode() if isinstance(content, str) else content
-    tagged = headers | _etag(body)
+    tagged = headers | _etag_header(body)
 
     async def answer(request: Request) -> Response:
         return _body_or_304(request, body, media_type, tagged)
@@ -171,7 +173,7 @@ def _static_route(path: str, content: str | bytes, media_type: str, headers: dic
     return Route(path, answer)
 
 
-def _etag(body: bytes) -> dict[str, str]:
+def _etag_header(body: bytes) -> dict[str, str]:
     return {"etag": f'"{hashlib.sha256(body).hexdigest()[:32]}"'}
 
 

@@ -117,6 +117,8 @@ class AttestationController:
         return restored
 
     async def _store_certificate(self, certificate: VerifiedChain) -> bool:
+        """Return whether it was inserted. It is not if it is stored, or its node is unknown, quarantined or revoked."""
+
         async def work(transaction: Transaction) -> bool:
             node_id = certificate.identity.node_id
             if not await nodes.lock_session(transaction, node_id=node_id):
@@ -153,12 +155,11 @@ class AttestationController:
 
     async def _verify_reports(self, due: list[DueReport]) -> None:
         reports = {item.node_id: check_report(item) for item in due}
-        # `judged` is the new verdict, and `due.attestation` is the previous one.
         # Alert only when a node's verdict becomes FORGED. Unsigned reports are normal: older daemons sign none.
         alerts = {
             node_id: self._alert(telemetry.EVENT_REPORT_NOT_ATTESTED, node_id, _verdict_fields(report.judged))
             for node_id, report in reports.items()
-            if report.judged.attestation is Attestation.FORGED and report.due.attestation != Attestation.FORGED
+            if _is_newly_forged(report)
         }
         # A statement is the signed body of a node's newest verified report.
         statements = [report.statement for report in reports.values() if report.statement is not None]
@@ -227,9 +228,9 @@ def unknown_in_reports(due: Iterable[DueReport]) -> list[UnknownSigner]:
         except DecodeError:
             continue
         signature = attested.signature.SerializeToString()
-        if signature and (
-            unknown := _unknown_signer(item.node_id, signature, attested_report_input(attested.body), item.chains_pem)
-        ):
+        if not signature:
+            continue
+        if unknown := _unknown_signer(item.node_id, signature, attested_report_input(attested.body), item.chains_pem):
             found.append(unknown)
     return found
 
@@ -242,7 +243,10 @@ def _unknown_signer(
         parsed = messages.Signature.FromString(signature)
     except DecodeError:
         return None
-    if not parsed.certificate_chain or parsed.kid in map(certificates.spki_sha256, rules.public_keys(chains_pem)):
+    if not parsed.certificate_chain:
+        return None
+    stored_key_ids = map(certificates.spki_sha256, rules.public_keys(chains_pem))
+    if parsed.kid in stored_key_ids:
         return None
     return UnknownSigner(node_id=node_id, signature=parsed, covered=covered)
 
@@ -293,6 +297,11 @@ def check_report(due: DueReport) -> JudgedReport:
     if not rules.is_newest(at_ms, newest_ms=due.newest_ms, now_ms=due.now_ms):
         return JudgedReport(due=due, judged=verdict)
     return JudgedReport(due=due, judged=verdict, body=body, at_ms=at_ms, statement=statement)
+
+
+def _is_newly_forged(report: JudgedReport) -> bool:
+    previous_verdict = report.due.attestation
+    return report.judged.attestation is Attestation.FORGED and previous_verdict != Attestation.FORGED
 
 
 def _verdict_fields(verdict: AttestationVerdict) -> dict[str, Any]:

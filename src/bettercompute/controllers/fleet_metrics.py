@@ -35,7 +35,7 @@ __all__ = ["FleetMetricsController", "SlowMetricsController"]
 
 _INTERVAL_MS = 10_000
 _LEASE_MS = 3 * _INTERVAL_MS
-_RESIGN_S = 1
+_RESIGN_TIMEOUT_S = 1
 # An event's timestamp is that of its INSERT, but it is visible only after the commit. So counting lags by this much.
 _COMMIT_LAG_MS = 10_000
 # How far back a new leader counts events. After a long time without a leader, as after a database restore, counting
@@ -87,9 +87,10 @@ class FleetMetricsController:
             self._metrics.stand_by()
             return False
         self._metrics.lead(until_ms=requested_ms + _LEASE_MS)
-        after_ms = max(renewal.previous_ms, renewal.now_ms - _CATCH_UP_MS_MAX)
+        # Both ends lag equally, so this window begins where that of the previous renewal ended.
+        after_ms = max(renewal.previous_ms, renewal.now_ms - _CATCH_UP_MS_MAX) - _COMMIT_LAG_MS
         until_ms = renewal.now_ms - _COMMIT_LAG_MS
-        self._metrics.count(await store.events(self._database, after_ms=after_ms - _COMMIT_LAG_MS, until_ms=until_ms))
+        self._metrics.count(await store.events(self._database, after_ms=after_ms, until_ms=until_ms))
         for name, states, read in (
             (telemetry.METRIC_NODES, _NODE_STATES, nodes.state_counts),
             (telemetry.METRIC_COMMANDS_OPEN, _COMMAND_STATES, store.open_commands),
@@ -98,6 +99,7 @@ class FleetMetricsController:
             (telemetry.METRIC_MACHINES, tuple(MachineState), store.machines),
         ):
             self._metrics.set(name, _with_zeros(states, await read(self._database)))
+        # A pause without a command kind applies to all kinds.
         paused = {kind or "all": 1 for kind in await dispatch_pauses.kinds(self._database)}
         self._metrics.set(telemetry.METRIC_DISPATCH_PAUSED, {"all": 0} | paused)
         delays_s = {webhook.name: webhook.delay_ms / 1000 for webhook in await webhooks.list_all(self._database)}
@@ -110,7 +112,7 @@ class FleetMetricsController:
         if self._metrics.is_leading:
             self._metrics.stand_by()
             with contextlib.suppress(BetterComputeError, OSError, TimeoutError):
-                async with asyncio.timeout(_RESIGN_S):
+                async with asyncio.timeout(_RESIGN_TIMEOUT_S):
                     await leadership.resign(self._database, name=self.name, holder=self._holder)
 
     async def _read_gateways_and_certificates(self, *, now_ms: int) -> None:
@@ -139,7 +141,7 @@ class SlowMetricsController:
         self._metrics = metrics
         self._clock = clock
         self._doctor = doctor
-        # The process's other roles are still starting, and `doctor` would report them as missing.
+        # Delay the first run: the process's other roles are still starting, and `doctor` would report them as missing.
         self._due_ms = clock.monotonic_ms() + _INTERVAL_MS // 2
         self._uncounted_host_ids: list[str] = []
         """The hosts that the current count of GPUs has yet to read."""
@@ -154,7 +156,9 @@ class SlowMetricsController:
         if not self._uncounted_host_ids:
             if self._clock.monotonic_ms() < self._due_ms:
                 return False
-            await self._begin()
+            self._due_ms = self._clock.monotonic_ms() + _SLOW_INTERVAL_MS
+            await self._set_unpaged_gauges()
+            await self._begin_count()
         page = await capacity.hosts(
             self._database,
             node_ids=self._uncounted_host_ids[-_HOSTS_PAGE:],
@@ -173,9 +177,8 @@ class SlowMetricsController:
             )
         return bool(self._uncounted_host_ids)
 
-    async def _begin(self) -> None:
-        """Run `doctor`, set the gauges of failovers and paid changes, and begin a new count of GPUs and disks."""
-        self._due_ms = self._clock.monotonic_ms() + _SLOW_INTERVAL_MS
+    async def _set_unpaged_gauges(self) -> None:
+        """Run `doctor`, and set its gauge and those of failovers and paid changes."""
         results = await self._doctor.examine()
         self._metrics.set(telemetry.METRIC_DOCTOR_LEVEL, {result.name: result.finding.level for result in results})
         # A `brake` is the reason why the failover of a VM is held back.
@@ -186,7 +189,10 @@ class SlowMetricsController:
         # A paid change is a change that a shop has sold, and that the instance does not have yet.
         paid_changes = Counter(await orders.states(self._database))
         self._metrics.set(telemetry.METRIC_PAID_CHANGES, _with_zeros((orders.WAITING, orders.BLOCKED), paid_changes))
-        self._uncounted_host_ids, _ = await capacity.node_ids(self._database)
+
+    async def _begin_count(self) -> None:
+        """Begin a new count of GPUs and disks, which `reconcile` carries out a page of hosts at a time."""
+        self._uncounted_host_ids, _never_enabled = await capacity.node_ids(self._database)
         self._gpus_by_state.clear()
         self._hosts_by_disk_state.clear()
 

@@ -49,9 +49,9 @@ def decide(
 ) -> Decision:
     """Return the changes for these sessions and nodes. There are none during the grace period after an outage."""
     session_transitions = rules.transitions(
-        [_session(session) for session in overdue], watch, monotonic_ms=monotonic_ms
+        [_liveness_of_session(session) for session in overdue], watch, monotonic_ms=monotonic_ms
     )
-    node_transitions = rules.transitions([_node(node) for node in away], watch, monotonic_ms=monotonic_ms)
+    node_transitions = rules.transitions([_liveness_of_node(node) for node in away], watch, monotonic_ms=monotonic_ms)
     lost = tuple(
         (session, transition)
         for session, transition in zip(overdue, session_transitions, strict=True)
@@ -68,7 +68,7 @@ def decide(
     )
 
 
-def _session(session: OverdueSession) -> NodeLiveness:
+def _liveness_of_session(session: OverdueSession) -> NodeLiveness:
     return NodeLiveness(
         connectivity=Connectivity.CONNECTED,
         gateway_lease_expired_ms=session.lease_expired_ms,
@@ -77,7 +77,7 @@ def _session(session: OverdueSession) -> NodeLiveness:
     )
 
 
-def _node(node: AwayNode) -> NodeLiveness:
+def _liveness_of_node(node: AwayNode) -> NodeLiveness:
     return NodeLiveness(connectivity=Connectivity.DISCONNECTED, disconnected_age_ms=node.disconnected_age_ms)
 
 
@@ -132,22 +132,23 @@ class LivenessController:
         last_run = await controller_runs.get(self._database, name=NAME)
         now_ms = await controller_runs.now_ms(self._database)
         if self._watch is None:
+            # This is the first run of this process, so it continues from the last run of any process.
             self._watch = OutageWatch(database_ms=None if last_run is None else last_run.ran_at_ms)
             if last_run is not None and last_run.grace_until_ms is not None and last_run.grace_until_ms > now_ms:
                 # A previous process started a grace period that has not ended.
                 left_ms = min(rules.GRACE_MS, last_run.grace_until_ms - now_ms)
                 self._watch = OutageWatch(database_ms=last_run.ran_at_ms, quiet_until_ms=monotonic_ms + left_ms)
-        before = self._watch
-        watch = rules.record_pass(before, database_ms=now_ms, monotonic_ms=monotonic_ms)
+        previous_watch = self._watch
+        watch = rules.record_pass(previous_watch, database_ms=now_ms, monotonic_ms=monotonic_ms)
         in_grace = rules.in_grace(watch, monotonic_ms=monotonic_ms)
-        if in_grace and watch.quiet_until_ms != before.quiet_until_ms:
+        if in_grace and watch.quiet_until_ms != previous_watch.quiet_until_ms:  # this run began the grace period
             log.info(
                 "the database or all workers were down: no node is marked as lost during the grace period",
                 grace_ms=rules.GRACE_MS,
             )
         grace_until_ms = None
         if in_grace and watch.quiet_until_ms is not None:
-            grace_until_ms = now_ms + watch.quiet_until_ms - monotonic_ms
+            grace_until_ms = now_ms + watch.quiet_until_ms - monotonic_ms  # from the monotonic to the database's clock
         await controller_runs.record(self._database, name=NAME, holder=self._holder, grace_until_ms=grace_until_ms)
         # Count this run only after the write has succeeded. A read-only standby answers the reads above, but is still
         # an outage: no gateway can record heartbeats on it.

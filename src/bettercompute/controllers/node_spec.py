@@ -79,17 +79,18 @@ class NodeSpecController:
         self._after = ""
         self._signed_until_ms = 0
         """Specs that were published before this time have a signature."""
-        self._expiry_after: str | None = ""
-        """The cursor of the scan for signatures with an expired certificate, which runs once. None: it is done."""
+        # The scan for signatures with an expired certificate runs once in each process.
+        self._expiry_scan_after = ""
+        self._is_expiry_scan_done = False
 
     async def reconcile(self) -> bool:
-        """Publish specs for one page of nodes.
+        """Republish the specs of one page of nodes whose daemon knows a higher generation, then do the re-signing.
 
         Return whether there may be more. Nodes that cannot be corrected are skipped.
         """
         page = await specs.overtaken(self._database, after=self._after, page_size=BATCH)
         for node_id in page:
-            await self._database.retrying(partial(self._reconcile_node, node_id=node_id))
+            await self._database.retrying(partial(self._republish_if_overtaken, node_id=node_id))
         has_more = len(page) == BATCH
         self._after = page[-1] if has_more else ""
         if self._signing is not None:
@@ -133,9 +134,9 @@ class NodeSpecController:
 
     async def _sign_expired(self, signing: Signing) -> bool:
         """Re-sign the specs of one page that were signed with an expired certificate. True: there may be more."""
-        if self._expiry_after is None:
+        if self._is_expiry_scan_done:
             return False
-        page = await specs.signatures(self._database, after=self._expiry_after, page_size=BATCH)
+        page = await specs.signatures(self._database, after=self._expiry_scan_after, page_size=BATCH)
         for node_id, signature, signed_at_ms in page:
             chain_der = tuple(messages.Signature.FromString(signature).certificate_chain)
             if _has_expired(chain_der, at_ms=signed_at_ms):
@@ -143,19 +144,23 @@ class NodeSpecController:
                 # Signing again with the same expired certificate would not help.
                 if signer.chain_der != chain_der:
                     await self._database.retrying(partial(self._sign, node_id=node_id, why=_SIGNED_AFTER_EXPIRY))
-        self._expiry_after = page[-1][0] if len(page) == BATCH else None
-        return self._expiry_after is not None
+        if len(page) == BATCH:
+            self._expiry_scan_after, _signature, _signed_at_ms = page[-1]
+            return True
+        self._is_expiry_scan_done = True
+        return False
 
     async def _sign(self, transaction: Transaction, *, node_id: str, why: str) -> None:
         locked = await specs.lock(transaction, node_id=node_id)
         if locked is not None and locked.body is not None:
             await self._publish(transaction, locked, node_id=node_id, why=why)
 
-    async def _reconcile_node(self, transaction: Transaction, *, node_id: str) -> None:
+    async def _republish_if_overtaken(self, transaction: Transaction, *, node_id: str) -> None:
         locked = await specs.lock(transaction, node_id=node_id)
         planned = None if locked is None else decide(locked.generations)
         if locked is None or locked.body is None or planned is None:
             return
+        # If the node is a site agent, it may have finished workflows that the restored database lists as unfinished.
         await machine_workflows.supersede_after_restore(transaction, agent_id=node_id)
         why = f"the daemon knows generation {planned.above}, the database had {locked.generations.generation}"
         generation = await self._publish(transaction, locked, node_id=node_id, why=why)

@@ -32,12 +32,13 @@ __all__ = ["WebhooksController"]
 _log = structlog.get_logger("bettercompute.controllers.webhooks")
 
 _LEASE_MS: Final = 6_000
+_NO_LEASE: Final = -math.inf  # as the time at which the lease ends
 _FIRST_PAUSE_MS: Final = 1_000
 _PAUSE_MAX_MS: Final = 300_000
 # While a backlog is sent, the cursor is stored this often. That bounds what is repeated after a crash.
-_STORE_MS: Final = 1_000
+_STORE_INTERVAL_MS: Final = 1_000
 # If events were only skipped, the cursor is stored less often, because skipping them again is cheap.
-_STORE_IDLE_MS: Final = 5_000
+_IDLE_STORE_INTERVAL_MS: Final = 5_000
 _SHUTDOWN_TIMEOUT_S: Final = 1.0
 # All webhooks wake at the same notification, and API requests need the connection pool too.
 _CONNECTIONS_MAX: Final = 2
@@ -54,7 +55,7 @@ class WebhooksController:
         self._service = service
         self._holder = holder
         self._wait_for_events = more_events
-        self._lease_ends_ms = -math.inf
+        self._lease_ends_ms = _NO_LEASE
         self._connections = asyncio.Semaphore(_CONNECTIONS_MAX)
         self._senders: dict[str, tuple[_Sender, asyncio.Task[None]]] = {}
 
@@ -106,7 +107,7 @@ class WebhooksController:
         # Read the clock before renewing, so that the lease expires locally before another process can take it.
         requested_ms = context.world.clock.monotonic_ms()
         renewal = await leadership.renew(context.database, name=self.name, holder=self._holder, lease_ms=_LEASE_MS)
-        self._lease_ends_ms = -math.inf if renewal is None else requested_ms + _LEASE_MS
+        self._lease_ends_ms = _NO_LEASE if renewal is None else requested_ms + _LEASE_MS
         return renewal is not None
 
     def _is_leader(self) -> bool:
@@ -148,8 +149,10 @@ class _Sender:
     ) -> None:
         self.revision = webhook.revision
         self.is_outdated = False
+        """Set by the controller when the webhook was changed, paused or removed."""
         self.is_posting = False
         self.is_closing = False
+        """`run` is ending and may be storing its cursor, which a cancellation would interrupt."""
         self._webhook = webhook
         self._service = service
         self._database = service.context.database
@@ -185,7 +188,7 @@ class _Sender:
     async def _send_page(self) -> None:
         async with self._connections:
             backlog = await webhooks.next_events(self._database, after=self._position, patterns=self._webhook.events)
-        if backlog.first_position > self._position + 1:
+        if backlog.first_position > self._position + 1:  # the oldest event that is still kept is beyond the next one
             await self._send_gap(first_position=backlog.first_position)
             return
         for event in backlog.events:
@@ -193,7 +196,8 @@ class _Sender:
             if not await self._send(event_shape(event)):
                 return
         self._position = backlog.searched_to
-        should_store_skips = self._position != self._stored_position and self._is_store_due(_STORE_IDLE_MS)
+        should_store_skips = self._position != self._stored_position and self._is_store_due(_IDLE_STORE_INTERVAL_MS)
+        # `_failed_attempts` is set here if the event that failed is no longer to be sent. Storing clears the failure.
         if self._unstored_deliveries or self._failed_attempts or should_store_skips:
             await self._store_cursor()
         if not backlog.events and self._position >= backlog.last_position:
@@ -228,7 +232,7 @@ class _Sender:
         if self.is_outdated:
             raise _Superseded
         if outcome.error is None:
-            if self._failed_attempts or self._is_store_due(_STORE_MS):
+            if self._failed_attempts or self._is_store_due(_STORE_INTERVAL_MS):
                 await self._store_cursor()
             return True
         attempts = self._failed_attempts + 1
@@ -259,6 +263,7 @@ class _Sender:
         return self._world.clock.monotonic_ms() - self._stored_ms >= period_ms
 
     async def _store_cursor(self, retry: Retry | None = None) -> None:
+        """Store the cursor with the failure `retry`. Without it, clear the stored failure."""
         async with self._connections:
             is_stored = await webhooks.record_progress(
                 self._database,

@@ -123,8 +123,10 @@ def check_power(settings: AccessSettings, name: str) -> None:
 
 def denial_of(settings: AccessSettings, name: str) -> Refused | None:
     """Return the refusal of a power that `deny` names."""
-    entry = next((entry for entry in settings.deny if f"{name}.".startswith(f"{entry}.")), None)
-    return None if entry is None else _not_allowed(f"this host denies {name}", f"remove {entry!r} from `deny`")
+    for denied in settings.deny:
+        if name == denied or name.startswith(f"{denied}."):
+            return _not_allowed(f"this host denies {name}", f"remove {denied!r} from `deny`")
+    return None
 
 
 def check_op(settings: AccessSettings, op: str) -> None:
@@ -156,24 +158,30 @@ def user_for(settings: AccessSettings, *, root: bool, name: str = "") -> HostUse
     Raises:
         Refused: `not-allowed`, if the host's owner has not allowed root or that user, or the user does not exist.
     """
-    if root or os.geteuid() != 0:
+    is_bcd_root = os.geteuid() == 0
+    if root or not is_bcd_root:
         _refuse_if_guarding_credentials(settings, "programs that run as root or as bcd's own user")
     if root and not settings.root:
         raise _not_allowed("this host does not allow programs to run as root", "set `root = true`")
     if name:
         return _listed_user(settings, name)
-    if os.geteuid() != 0:
+    if not is_bcd_root:
         return _current_user()
     if root:
         return _user(pwd.getpwuid(0))
+    return _ordinary_user(settings)
+
+
+def _ordinary_user(settings: AccessSettings) -> HostUser:
+    """Return the user of programs that request neither root nor a named account."""
     candidates = (settings.user, _NOBODY) if settings.user == ORDINARY_USER else (settings.user,)
-    for ordinary in candidates:
+    for name in candidates:
         try:
-            user = _user(pwd.getpwnam(ordinary))
+            user = _user(pwd.getpwnam(name))
         except KeyError:
             continue
         if user.uid == 0:
-            _refuse_if_guarding_credentials(settings, f"programs as {ordinary!a}, who is root")
+            _refuse_if_guarding_credentials(settings, f"programs as {name!a}, who is root")
         return user
     raise _not_allowed(f"the user {settings.user!a} does not exist on this host", "create it, or set another `user`")
 

@@ -60,6 +60,7 @@ class Agent:
         self._rejoining = asyncio.Lock()
         self.node: NodeRuntime | None = None
         self._parts = parts
+        """What outlives a runtime, such as the current configuration (`config.value`) and systemd's `notifier`."""
         self._config_path = config_path
         # Accept an identity that was issued to another machine, and bind it to this one.
         self._adopt = adopt
@@ -108,7 +109,7 @@ class Agent:
         if journal is None:
             return
         try:
-            identity = await self._identity()
+            identity = await self._load_identity()
             self._renamed.clear()
             self.node = NodeRuntime(self._parts, journal=journal, identity=identity, boot_id=boot_id_of(self._parts))
             control = ControlServer(self._parts.config.value.state_dir, self._rejoin)
@@ -171,10 +172,10 @@ class Agent:
             )
             previous = node.identity.present
             identity = await join_with(parts.identities, join_request, root=parts.root())
-            old_name, new_name = [(known.node.spiffe_id, known.record.role) for known in (previous, identity)]
-            # Swap the certificate in place only if the name and role are unchanged, and the runtime was not replaced
-            # during the join.
-            if self.node is node and old_name == new_name:
+            has_same_name = previous.node.spiffe_id == identity.node.spiffe_id
+            has_same_role = previous.record.role == identity.record.role
+            # Swap the certificate in place if possible. `self.node` differs if the runtime was replaced meanwhile.
+            if self.node is node and has_same_name and has_same_role:
                 node.identity.replaced(identity)
             else:
                 log.warning("this node was renamed: restarting under the new name", node_id=identity.record.node_id)
@@ -196,7 +197,7 @@ class Agent:
                     await self.stop.wait()
         return None
 
-    async def _identity(self) -> LoadedIdentity:
+    async def _load_identity(self) -> LoadedIdentity:
         """Return the identity of this machine. If there is none yet, import it from `identity_import`."""
         identities, config = self._parts.identities, self._parts.config.value
         this_machine = machine.read_machine(self._parts.root())
@@ -221,7 +222,9 @@ class Agent:
 
     async def _notify_watchdog(self) -> None:
         interval_s = self._parts.notifier.watchdog_s
-        while interval_s is not None:
+        if interval_s is None:  # systemd expects no keep-alives
+            return
+        while True:
             self._parts.notifier.alive()
             await asyncio.sleep(interval_s)
 

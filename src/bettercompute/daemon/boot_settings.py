@@ -69,7 +69,8 @@ def parse_networks(tables: Sequence[object]) -> tuple[BootNetwork, ...]:
 
 
 def _network(table: Mapping[str, Any]) -> BootNetwork:
-    for unknown in table.keys() - _KEYS:
+    if unknown_keys := table.keys() - _KEYS:
+        unknown = next(iter(unknown_keys))
         raise ValueError(f"{unknown} is not a known key; {spelling.hint(unknown, _KEYS)}")
     text = table.get("cidr", "")
     try:
@@ -95,6 +96,7 @@ def _network(table: Mapping[str, Any]) -> BootNetwork:
 
 
 def _range(value: object, cidr: IPv4Network) -> tuple[IPv4Address, IPv4Address]:
+    """Return the first and the last address of "FIRST-LAST", "FIRST,LAST" or a list of the two."""
     bounds = value.replace(",", "-").split("-") if isinstance(value, str) else value
     if isinstance(bounds, list) and len(bounds) == 2:
         first, last = (_address("range", bound) for bound in bounds)

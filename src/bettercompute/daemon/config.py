@@ -208,39 +208,7 @@ def parse(values: Mapping[str, Any], *, path: Path) -> DaemonConfig:
             ),
             ca_file=reader.path("logs.ca_file"),
         ),
-        access=AccessSettings(
-            ops=tuple(
-                op.lower()
-                for op in reader.texts(
-                    "access.ops", f"a list of {', '.join(OPS)}", lambda op: op.lower() in OPS, default=OPS
-                )
-            ),
-            user=reader.user_name("access.user", default=AccessSettings().user),
-            users=reader.texts(
-                "access.users",
-                'a list of names of users, as in ["postgres"]',
-                lambda name: bool(USER_NAME.fullmatch(name)),
-            ),
-            root=reader.boolean("access.root", default=False),
-            ssh=reader.address("access.ssh", default=AccessSettings().ssh),
-            tcp=tuple(
-                map(
-                    parse_tcp_rule,
-                    reader.texts(
-                        "access.tcp",
-                        'a list of ADDRESS:PORT or NETWORK:PORT, as in ["127.0.0.1:*", "10.0.0.0/8:5432"]',
-                        _is_tcp_rule,
-                        default=LOCAL_TCP,
-                    ),
-                )
-            ),
-            deny=tuple(
-                name.lower()
-                for name in reader.texts(
-                    "access.deny", f"a list of {', '.join(sorted(DENIABLE))}", lambda name: name.lower() in DENIABLE
-                )
-            ),
-        ),
+        access=_access(reader),
         update=UpdateSettings(
             release_keys=reader.release_keys("update.release_keys"),
             version_min=reader.version("update.version_min"),
@@ -253,27 +221,7 @@ def parse(values: Mapping[str, Any], *, path: Path) -> DaemonConfig:
         drivers=(drivers := reader.drivers()),
         cloud_metadata_url=reader.http_url("cloud.metadata_url"),
         instances=_instances(reader, drivers),
-        devices=DevicesSettings(
-            reset=reader.boolean("devices.reset", default=True),
-            stop_for_reset=reader.texts(
-                "devices.stop_for_reset",
-                'a list of systemd units other than bcd, as in ["nvidia-dcgm.service"]',
-                lambda name: _UNIT.fullmatch(name) is not None and name not in {"bcd", "bcd.service"},
-            ),
-            pretend=reader.integer("devices.pretend", 0, _SIMULATED_GPUS_MAX, default=0),
-            slice_devices=reader.texts(
-                "devices.slice_devices",
-                'a list of device files or groups, as in ["/dev/kvm", "char-nvme"]',
-                lambda name: _DEVICE.fullmatch(name) is not None,
-            ),
-            shared_cluster=reader.boolean("devices.shared_cluster", default=False),
-            xids=reader.xids("devices.xids"),
-            ignore_slow=reader.texts(
-                "devices.ignore_slow",
-                f"a list with any of {', '.join(sorted(gpu_faults.SLOW))}",
-                lambda name: name in gpu_faults.SLOW,
-            ),
-        ),
+        devices=_devices(reader),
         boot=BootSettings(
             interface=reader.interface("boot.interface"),
             listen=reader.ipv4_with_port("boot.listen", example=f"10.0.7.1:{HTTP_PORT}"),
@@ -296,10 +244,12 @@ def parse(values: Mapping[str, Any], *, path: Path) -> DaemonConfig:
             simulated=reader.path("storage.simulated"),
         ),
     )
-    # The `guards_*` flags refuse programs that would run with bcd's rights, and so could read these secrets.
+    # A storage agent has a Ceph key, and a site agent has BMC passwords. The `guards_*` flags make `access` refuse
+    # programs that would run with bcd's rights, and so could read them.
     if config.storage.config is not None:
         config = replace(config, access=replace(config.access, guards_ceph_key=True))
-    if not reader.boolean("boot.reveal_bmc_passwords", default=False) and config.boot.configured:
+    reveals_bmc_passwords = reader.boolean("boot.reveal_bmc_passwords", default=False)
+    if config.boot.configured and not reveals_bmc_passwords:
         config = replace(config, access=replace(config.access, guards_bmc_passwords=True))
     reader.refuse_unknown()
     if config.boot.networks and not config.boot.interface:
@@ -310,6 +260,55 @@ def parse(values: Mapping[str, Any], *, path: Path) -> DaemonConfig:
             "reboot.command and reboot.boot_id_file must be set together: a new boot id confirms the reboot",
         )
     return config
+
+
+def _access(reader: _Reader) -> AccessSettings:
+    defaults = AccessSettings()
+    ops = reader.texts("access.ops", f"a list of {', '.join(OPS)}", lambda op: op.lower() in OPS, default=OPS)
+    user = reader.user_name("access.user", default=defaults.user)
+    users = reader.texts(
+        "access.users", 'a list of names of users, as in ["postgres"]', lambda name: bool(USER_NAME.fullmatch(name))
+    )
+    root = reader.boolean("access.root", default=False)
+    ssh = reader.address("access.ssh", default=defaults.ssh)
+    tcp_form = 'a list of ADDRESS:PORT or NETWORK:PORT, as in ["127.0.0.1:*", "10.0.0.0/8:5432"]'
+    tcp = reader.texts("access.tcp", tcp_form, _is_tcp_rule, default=LOCAL_TCP)
+    deny = reader.texts(
+        "access.deny", f"a list of {', '.join(sorted(DENIABLE))}", lambda name: name.lower() in DENIABLE
+    )
+    return AccessSettings(
+        ops=tuple(op.lower() for op in ops),
+        user=user,
+        users=users,
+        root=root,
+        ssh=ssh,
+        tcp=tuple(map(parse_tcp_rule, tcp)),
+        deny=tuple(name.lower() for name in deny),
+    )
+
+
+def _devices(reader: _Reader) -> DevicesSettings:
+    return DevicesSettings(
+        reset=reader.boolean("devices.reset", default=True),
+        stop_for_reset=reader.texts(
+            "devices.stop_for_reset",
+            'a list of systemd units other than bcd, as in ["nvidia-dcgm.service"]',
+            lambda name: _UNIT.fullmatch(name) is not None and name not in {"bcd", "bcd.service"},
+        ),
+        pretend=reader.integer("devices.pretend", 0, _SIMULATED_GPUS_MAX, default=0),
+        slice_devices=reader.texts(
+            "devices.slice_devices",
+            'a list of device files or groups, as in ["/dev/kvm", "char-nvme"]',
+            lambda name: _DEVICE.fullmatch(name) is not None,
+        ),
+        shared_cluster=reader.boolean("devices.shared_cluster", default=False),
+        xids=reader.xids("devices.xids"),
+        ignore_slow=reader.texts(
+            "devices.ignore_slow",
+            f"a list with any of {', '.join(sorted(gpu_faults.SLOW))}",
+            lambda name: name in gpu_faults.SLOW,
+        ),
+    )
 
 
 def _instances(reader: _Reader, drivers: Mapping[str, Path]) -> InstancesSettings:
@@ -388,7 +387,10 @@ class _Reader:
             requirement,
             lambda text: (
                 text == ""
-                or (text.startswith("wss://") and is_gateway_url(f"https{text.removesuffix(SESSION_PATH)[3:]}"))
+                or (
+                    text.startswith("wss://")
+                    and is_gateway_url("https" + text.removesuffix(SESSION_PATH).removeprefix("wss"))
+                )
             ),
         )
         return url.removesuffix(SESSION_PATH)
@@ -399,7 +401,9 @@ class _Reader:
             key,
             "",
             requirement,
-            lambda text: text == "" or (text.startswith("http://") and is_gateway_url(f"https{text[4:]}")),
+            lambda text: (
+                text == "" or (text.startswith("http://") and is_gateway_url("https" + text.removeprefix("http")))
+            ),
         )
 
     def path(self, key: str) -> Path | None:
@@ -494,6 +498,7 @@ class _Reader:
             raise _config_error(
                 self._path, f'{key} = {table!r}: write [drivers.NAME], and only socket = "PATH" below it'
             )
+        # `_flatten` has left this table nested. Flatten its one key, so that `_take` can check it.
         self._values[f"{key}.socket"] = table["socket"]
         requirement = f"must be an absolute path of at most {SOCKET_BYTES_MAX} bytes"
         socket = self._take(

@@ -179,9 +179,10 @@ class Allocation:
         """Apply each assignment, with retries, and return once the allocation is fully released."""
         timing = self._host.ports.timing
         pause_s = timing.retry_s
-        while not self.record.gone_ms or self.record.entry != self.entry:
+        while not self._is_finished():
             self.due.clear()
-            entry, failure = self.entry, None
+            entry = self.entry
+            failure = None
             try:
                 async with self._step_lock:
                     await (self._end(entry) if entry.deleted else self._apply_live(entry))
@@ -233,7 +234,8 @@ class Allocation:
 
     async def try_out(self, device_id: str) -> None:
         """Hand a free GPU over and clean it, as for a booking. Nothing is stored, so nothing stays held."""
-        host, problems = self._host, []
+        host = self._host
+        problems: list[str] = []
 
         async def outcome(_: messages.HostDevice, problem: str) -> None:
             problems.append(problem)
@@ -259,7 +261,8 @@ class Allocation:
         """Record the outages of its devices, including the machine's downtime from `down_since_ms` until now."""
         record, host = self.record, self._host
         outages, now_ms = list(record.outages), host.now_ms()
-        if down_since_ms and all(outage.from_ms != down_since_ms for outage in outages):
+        is_downtime_recorded = any(outage.from_ms == down_since_ms for outage in outages)
+        if down_since_ms and not is_downtime_recorded:
             outages += [Outage(device_id, down_since_ms, max(now_ms, down_since_ms + 1)) for device_id in record.held]
         unusable_since_ms = {
             device_id: fault.since_ms
@@ -268,6 +271,10 @@ class Allocation:
         }
         if (counted := rules.outages_now(outages, unusable_since_ms, now_ms=now_ms)) != record.outages:
             await self._store(outages=counted)
+
+    def _is_finished(self) -> bool:
+        """Return whether the cleanup is done, and the record has the newest assignment."""
+        return bool(self.record.gone_ms) and self.record.entry == self.entry
 
     async def _apply_live(self, entry: messages.DeviceAssignment) -> None:
         """Bring a live booking in line with `entry`: acquire its devices, open its slice, and hand them over."""
@@ -292,7 +299,8 @@ class Allocation:
             fix = "end the booking, and make another"
             raise DeviceFailed(f"the devices and the binding of an allocation cannot change: {fix}", reason="bad-entry")
         elif self.record.files:
-            with contextlib.suppress(DeviceFailed):  # a reboot may have renumbered the device files
+            # A reboot may have renumbered the device files. If the driver cannot list them, keep the stored ones.
+            with contextlib.suppress(DeviceFailed):
                 files = await host.driver.files_of(list(map(host.device, self.record.held)))
                 if tuple(files) != self.record.files:
                     await self._store(files=tuple(files))
@@ -318,10 +326,12 @@ class Allocation:
             raise DeviceFailed(f"the node's cluster has another customer's pods: {fix}", reason=OTHER_CLUSTER)
 
     async def _bind_cluster(self, owner: str) -> None:
+        """Record that the kubelet runs for this customer, so that `_require_own_cluster` refuses others later."""
         host = self._host
-        if (bound := (await host.ports.units.cluster(), owner)) != host.cluster_owner:
-            await host.ports.records.write(CLUSTER_OWNER, " ".join(bound).encode())
-            host.cluster_owner = bound
+        cluster_owner = (await host.ports.units.cluster(), owner)
+        if cluster_owner != host.cluster_owner:
+            await host.ports.records.write(CLUSTER_OWNER, " ".join(cluster_owner).encode())
+            host.cluster_owner = cluster_owner
 
     async def _check_for_handover(self, device_ids: Sequence[str]) -> dict[str, Modes]:
         """Return the settings of the GPUs. Raises `DeviceFailed` unless they are present, healthy and clean.
@@ -344,7 +354,7 @@ class Allocation:
                 use = None if absent else await host.driver.use_of(host.device(device_id))
                 require_unused(use)
             except DeviceFailed as failure:
-                host.note(device_id, failure.message)
+                host.note(device_id, failure.message)  # marks it as not clean, so `_require_clean` raises below
                 continue
             host.note(device_id, "")
             # `use` is None if NVIDIA's driver does not have the GPU. Only a VM can take such a GPU.
@@ -393,7 +403,7 @@ class Allocation:
         self._require_free(device_ids)
         self._taking = device_ids
         try:
-            modes = {**modes, **self.record.modes}
+            modes = {**modes, **self.record.modes}  # the settings from before the first handover win
             await self._store(
                 entry=entry, held=device_ids, kubelet=entry.binding == KUBERNETES, modes=modes, files=files
             )
@@ -438,7 +448,7 @@ class Allocation:
             )
             self._require_clean(self.record.held)
         if not self.record.gone_ms:
-            await self._store(gone_ms=max(1, host.clock.now_ms()))
+            await self._store(gone_ms=max(1, host.clock.now_ms()))  # 0 would mean that it is not gone
 
     async def _release_if_clean(self, device: messages.HostDevice, problem: str) -> None:
         """Release a device that is clean. One with a `problem` stays held."""

@@ -50,6 +50,7 @@ def stale_cdi(folder: Path, uuids: Collection[str]) -> dict[str, str]:
 
 
 def _problem(folder: Path, specifications: list[_Specification], uuid: str) -> str:
+    """Return why containers cannot get this GPU, or an empty string. `specifications` are in ascending priority."""
     matching = [specification for specification in specifications if uuid in specification.devices]
     if not matching:
         return f"the CDI specification lacks {uuid}: run `nvidia-ctk cdi generate` again, {_REFRESH_HINT}"
@@ -60,7 +61,8 @@ def _problem(folder: Path, specifications: list[_Specification], uuid: str) -> s
     effective = matching[-1]
     if missing := next((path for path in effective.devices[uuid] if not _exists(folder, path)), None):
         fix = f"run `nvidia-ctk cdi generate --output={_shown(effective.path)}`"
-        fix += f", {_REFRESH_HINT}" if effective.path.is_relative_to("/etc") else ""
+        if effective.path.is_relative_to("/etc"):  # the refresh service writes into /run/cdi, which overrides /etc/cdi
+            fix += f", {_REFRESH_HINT}"
         return f"the CDI specification needs {_shown(missing)}, which is gone: {fix}"
     return ""
 
@@ -91,10 +93,9 @@ def parse_device_files(text: str) -> Mapping[str, tuple[str, ...]] | None:
 
 def _document(text: str) -> Any:
     """Parse JSON, or else YAML. JSON may be indented by tabs, which YAML forbids."""
-    try:
+    with contextlib.suppress(ValueError):
         return json.loads(text)
-    except ValueError:
-        import yaml  # type: ignore[import-untyped]  # slow to import, and it has no types
+    import yaml  # type: ignore[import-untyped]  # slow to import, and it has no types
 
     try:
         return yaml.safe_load(text)

@@ -51,6 +51,7 @@ _LOGIN_SERVICES: Final = frozenset(f"{name}.service" for name in ("ssh", "sshd",
 # After this many failed resets in a row, retries are suspended.
 _REFUSALS_MAX: Final = 2
 _REFUSAL_TTL_S: Final = 3_600.0
+# How often a GPU is read during one `Timing.grace_s`.
 _POLLS: Final = 5
 _PROCESSES_NAMED_MAX: Final = 3
 
@@ -123,6 +124,7 @@ class Cleaner:
             address: {**current, **(modes or {}).get(address, {})}
             for address, current in self.modes_of(readings).items()
         }
+        # For each device: its `Use` after the kills, None if the driver does not have it, or an exception.
         uses = await asyncio.gather(
             *(self._kill_users(device, neighbours) for device in devices), return_exceptions=True
         )
@@ -139,12 +141,12 @@ class Cleaner:
                 await outcome(device, "")
             elif self.settings().reset:
                 to_reset.append(device)
-            else:
-                await outcome(
-                    device, await _problem_of(self._restore_modes(device, wanted_modes.get(device.device_id, {})))
-                )
+            else:  # resets are switched off in bcd's configuration
+                problem = await _problem_of(self._restore_modes(device, wanted_modes.get(device.device_id, {})))
+                await outcome(device, problem)
         if had_machine:
-            await _problem_of(self._kill_openers(to_reset))
+            with contextlib.suppress(DeviceFailed):  # if a process is left, the reset fails and reports that
+                await self._kill_openers(to_reset)
         await self._reset_unless_refused(to_reset, wanted_modes, outcome)
 
     def modes_of(self, readings: Mapping[str, Reading]) -> dict[str, Modes]:
@@ -245,14 +247,15 @@ class Cleaner:
                 return
             _log.info("ending processes that have a GPU open", pids=sorted(to_kill))
             await self._ports.gpus.signal(list(to_kill.values()), force=force)
-            await asyncio.sleep(self._ports.timing.grace_s / (_POLLS if force else 1))
+            grace_s = self._ports.timing.grace_s
+            await asyncio.sleep(grace_s / _POLLS if force else grace_s)  # a process needs little time after SIGKILL
 
     async def _reset_unless_refused(
         self, devices: Sequence[messages.HostDevice], wanted_modes: Mapping[str, Modes], outcome: OutcomeCallback
     ) -> None:
         """Reset the GPUs, but do not stop the monitors for a reset that would only be refused again."""
         refusals = {gpu.device_id: refusal for gpu in devices if (refusal := await self._active_refusal(gpu))}
-        if refusals and await self.monitors.are_running():
+        if refusals and await self.monitors.are_running():  # report the old refusals again, and reset only the others
             for device in devices:
                 if device.device_id in refusals:
                     await outcome(device, refusals[device.device_id].message)
@@ -405,6 +408,7 @@ class Cleaner:
 
 
 def _differing_modes(reading: Reading, wanted_modes: Modes) -> dict[str, int]:
+    """Return the wanted settings that the GPU does not have. One that it does not report counts as equal."""
     return {name: value for name, value in wanted_modes.items() if reading.modes.get(name, value) != value}
 
 

@@ -100,7 +100,7 @@ class Driver:
         if _Call({address}, _CHANGE) in self._calls.values():
             raise DriverHangs(_CHANGE)  # an unfinished change of this GPU could take effect after this one
         if PERSISTENCE in modes:
-            self._persistence[address] = None
+            self._persistence[address] = None  # unknown, and it stays so if the call fails
         try:
             await self._call(
                 lambda: self._gpus.configure(device, modes), {address}, what=_CHANGE, timeout_s=self._timing.read_s
@@ -129,7 +129,7 @@ class Driver:
         One call reads all GPUs that answered last time. If it hangs, each GPU is read alone to find the hung one.
         """
         found: dict[str, Reading] = {}
-        self._persistence = dict.fromkeys(addresses) | self._persistence  # add new GPUs, with an unknown mode
+        self._note_gpus(addresses)
 
         async def read(group: Collection[str], keys: set[str]) -> None:
             task = self._start(lambda: self._examine(group), keys, what="NVML")
@@ -166,10 +166,12 @@ class Driver:
 
     async def _look(self) -> Sequence[messages.HostDevice]:
         devices = await self._gpus.look()
-        self._persistence = (
-            dict.fromkeys(device.parent_id or device.device_id for device in devices) | self._persistence
-        )
+        self._note_gpus([device.parent_id or device.device_id for device in devices])
         return devices
+
+    def _note_gpus(self, addresses: Collection[str]) -> None:
+        """Add the GPUs that are new, with an unknown persistence mode."""
+        self._persistence = dict.fromkeys(addresses) | self._persistence
 
     async def _examine(self, addresses: Collection[str]) -> Mapping[str, Reading]:
         """Read GPUs. Even a reading that is too late for its caller shows how much time the next call needs."""
@@ -183,7 +185,8 @@ class Driver:
     def _startup_allowance_s(self) -> float:
         """Return the time that a call may need to initialize the GPUs whose persistence mode is off or unknown."""
         modes = self._persistence.values()
-        return self._timing.start_s * (sum(not mode for mode in modes) if modes else _ASSUMED_GPUS)
+        gpus_to_initialize = sum(mode in {0, None} for mode in modes) if modes else _ASSUMED_GPUS
+        return self._timing.start_s * gpus_to_initialize
 
     def _turn_s(self) -> float:
         return max(self._timing.turn_s, self._startup_allowance_s())
@@ -197,6 +200,7 @@ class Driver:
         return await run_with_expiring_lock(self._lock, call, turn_s=self._turn_s())
 
     def _start(self, work: Callable[[], Coroutine[None, None, _T]], keys: set[str], *, what: str) -> asyncio.Task[_T]:
+        """Start a call as a task. Raises `DriverHangs` if a hung call has one of its keys."""
         for earlier in self._hung:
             if not keys.isdisjoint(self._calls[earlier].keys):
                 raise DriverHangs(self._calls[earlier].what)
@@ -207,14 +211,14 @@ class Driver:
 
     async def _wait_for_result(self, task: asyncio.Task[_T], *, timeout_s: float) -> _T:
         await asyncio.wait({task}, timeout=timeout_s)
-        added_s = 0.0
+        extension_s = 0.0
         # Extend the limit for GPU initialization. A reset has nvidia-smi's limit, which already allows for that.
         while not task.done() and self._calls[task].what != _RESET:
             allowance_s = self._startup_allowance_s()  # it may have grown during the last wait
-            if allowance_s <= added_s:
+            if allowance_s <= extension_s:
                 break
-            await asyncio.wait({task}, timeout=allowance_s - added_s)
-            added_s = allowance_s
+            await asyncio.wait({task}, timeout=allowance_s - extension_s)
+            extension_s = allowance_s
         if not task.done():
             self._hung.add(task)
             raise DriverHangs(self._calls[task].what)

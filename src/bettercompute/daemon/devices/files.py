@@ -87,7 +87,7 @@ class _Gpus:
     async def use_of(self, device: messages.HostDevice) -> Use | None:
         folder = self._folder / device.device_id
         await self._hang_if_requested(device.device_id)
-        index = next((index for index, gpu in enumerate(self._devices) if gpu.device_id == folder.name), None)
+        index = next((index for index, gpu in enumerate(self._devices) if gpu.device_id == device.device_id), None)
         if index is None:
             return None
         # `signal` removes the file `process`, but not `stuck`.
@@ -97,7 +97,8 @@ class _Gpus:
     async def signal(self, processes: Sequence[Process], *, force: bool) -> None:
         del force
         for process in processes:
-            (self._folder / self._devices[process.pid - _FIRST_PID].device_id / "process").unlink(missing_ok=True)
+            gpu = self._devices[process.pid - _FIRST_PID]
+            (self._folder / gpu.device_id / "process").unlink(missing_ok=True)
 
     async def reset(self, devices: Sequence[messages.HostDevice]) -> None:
         if any((self._folder / device.device_id / "refuses-reset").exists() for device in devices):
@@ -108,7 +109,8 @@ class _Gpus:
         for device in (device for device in self._devices if device.device_id in addresses):
             await self._hang_if_requested(device.device_id)
             fault = next((name for name in _FAULTS if (self._folder / device.device_id / name).exists()), "")
-            found[device.device_id] = Reading(uuid=device.uuid, fault=fault, message=fault and f"it simulates {fault}")
+            message = f"it simulates {fault}" if fault else ""
+            found[device.device_id] = Reading(uuid=device.uuid, fault=fault, message=message)
         return found
 
     async def xids(self) -> Sequence[Xid]:
@@ -130,6 +132,7 @@ class _Gpus:
 
     async def files_of(self, devices: Sequence[messages.HostDevice]) -> Sequence[str]:
         wanted = {device.device_id for device in devices}
+        # 195 is the major number of NVIDIA's device files.
         return [f"/dev/char/195:{minor}" for minor, gpu in enumerate(self._devices) if gpu.device_id in wanted]
 
     async def _hang_if_requested(self, address: str) -> None:
@@ -154,6 +157,7 @@ class _Units:
         return {}
 
     async def cluster(self) -> str:
+        """Return the cluster's id. Other content in the file `in-cluster` simulates another cluster."""
         with contextlib.suppress(OSError):
             return hashlib.sha256((self._folder / "in-cluster").read_bytes()).hexdigest()
         return ""

@@ -35,6 +35,7 @@ DOCUMENT: Final = "health"
 
 # These faults are normal for a while after a reset, and while a GPU is passed to a guest or taken back.
 _FAULTS_WITH_GRACE: Final = frozenset({gpu_faults.FABRIC_DOWN, gpu_faults.NVLINK_DOWN, gpu_faults.NO_DRIVER})
+# A GPU with one of these faults still works for its current customer, so the bill goes on.
 _USABLE: Final = gpu_faults.SLOW | {
     gpu_faults.NEEDS_RESET,
     gpu_faults.UNCORRECTED,
@@ -97,9 +98,8 @@ class Health:
         """The time until which each GPU gets no new fault from `_FAULTS_WITH_GRACE`."""
         self._unlinked_until_s: dict[str, float] = {}
         """The time until which each GPU may drop its NVLinks, because it is being reset or a guest has it."""
-        self._cleared_ms = 0
-        """The highest `since_ms` of the faults that an admin has cleared."""
-        self._stored = b""
+        self._highest_cleared_since_ms = 0
+        self._stored_document = b""
         """The document that was last loaded or saved."""
         self._log_and_save_lock = asyncio.Lock()
 
@@ -111,7 +111,7 @@ class Health:
                 self._load(values)
         except ValueError, TypeError, KeyError, AttributeError, OverflowError:
             _log.warning("the stored faults of GPUs are damaged")
-        self._stored = document
+        self._stored_document = document
 
     def card_at(self, address: str) -> str:
         """Return the UUID of the last card that was read at an address, or the address if none was."""
@@ -140,6 +140,7 @@ class Health:
         """Read these GPUs and the kernel's log, and return the readings. A GPU that is being reset is left out."""
         readings = await self._driver.examine(addresses)
         before = self._snapshot()
+        # Note all readings before any is judged, because a GPU's slowness is judged against the other GPUs.
         for address, reading in readings.items():
             self._slowness.note(address, reading)
         for address, reading in readings.items():
@@ -147,7 +148,7 @@ class Health:
         await self._read_log()
         for address, reading in readings.items():
             # Count errors after reading the log, because only the log tells whether an error was contained.
-            if reading.uuid:
+            if reading.uuid:  # the GPU has answered
                 self._apply_error_count(address, reading.errors)
             self._cleared.pop(address, None)
         if before != self._snapshot():
@@ -200,7 +201,7 @@ class Health:
                     if fault.reason in {gpu_faults.UNCORRECTED, gpu_faults.NEEDS_RESET}:
                         self._accepted_errors[address] = self._errors.get(address, 0)
                     found.add(address)
-            self._cleared_ms = max(self._cleared_ms, request.since_ms)
+            self._highest_cleared_since_ms = max(self._highest_cleared_since_ms, request.since_ms)
         return found
 
     async def save(self) -> None:
@@ -225,9 +226,9 @@ class Health:
             }
             document = json.dumps(values).encode()
             try:
-                if document != self._stored:
+                if document != self._stored_document:
                     await self._ports.records.write(DOCUMENT, document)
-                    self._stored = document
+                    self._stored_document = document
             except OSError as error:
                 _log.warning("the faults of GPUs cannot be stored", why=str(error))
 
@@ -263,7 +264,7 @@ class Health:
         """Record the lasting faults that a reading shows, and set or end the GPU's transient fault."""
         now_s = asyncio.get_running_loop().time()
         slow = None
-        if reading.uuid:
+        if reading.uuid:  # the GPU has answered
             if address in self._lasting:  # keyed by address: the fault was found before the UUID was known
                 self._lasting[reading.uuid] = self._lasting.pop(address)
             self._uuids[address] = reading.uuid
@@ -318,6 +319,7 @@ class Health:
         return gone_ms < 1_000 * self._ports.timing.lasts_s
 
     def _apply_error_count(self, address: str, count: int) -> None:
+        """Act on a GPU's count of uncorrected memory errors. Those that the driver has contained need only a reset."""
         if count < self._errors.get(address, 0):  # the count has dropped, so the GPU was reset
             self._forget_until_reset(address)
         self._errors[address] = count
@@ -349,7 +351,7 @@ class Health:
         self._xid_sequence = sxid.sequence
         links_may_drop = asyncio.get_running_loop().time() < max(self._unlinked_until_s.values(), default=0)
         is_expected = links_may_drop and sxid.number == xid_catalogue.SWITCH_LINK_DOWN
-        if not self._until_boot and not is_expected:
+        if not self._until_boot and not is_expected:  # only the first error of a boot is kept
             message = f"the NVSwitch {sxid.address} has logged SXid {sxid.number} ({sxid.text}): reboot the node"
             self._until_boot[_ALL_GPUS] = self._new_fault(_ALL_GPUS, gpu_faults.SWITCH_ERROR, message)
 
@@ -391,11 +393,11 @@ class Health:
             others = [fault for faults in self._snapshot() for fault in faults.values()]
         else:
             others = [faults[key] for faults, key in self._tables_with_fault(address)]
-        taken_ms = max([self._cleared_ms, *(fault.since_ms for fault in others)])
+        highest_used_ms = max([self._highest_cleared_since_ms, *(fault.since_ms for fault in others)])
         return messages.DeviceFault(
             reason=reason,
             message=message[: 2 * limits.MAX_NAME_CHARS],
-            since_ms=max(self._now_ms(), taken_ms + 1),
+            since_ms=max(self._now_ms(), highest_used_ms + 1),
             usable=usable or reason in _USABLE,
         )
 
