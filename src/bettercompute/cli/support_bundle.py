@@ -102,7 +102,7 @@ def support_bundle(
     bundle.add_this_machine(config)
     with bundle.optional_part("everything from the API"):
         bundle.add_fleet(ApiClient.from_environment(api), names, selector)
-    contents = bundle.filtered()  # secrets are removed and names anonymized only here
+    contents = bundle.filtered()  # the files, with secrets removed and names anonymized
     output.run(lambda: _write(file, contents, replace=replace))
     sizes = {name: len(data) for name, data in contents.items()}
     if as_json:
