@@ -77,6 +77,9 @@ _AGE_PER_READ: Final = 20
 # How many hosts are compared or encoded at a time. One with eight GPUs takes a tenth of a millisecond.
 _HOSTS_PER_SLICE: Final = 100
 
+# The tag for callers with a label scope. It names no cache version, so they always receive the full list.
+_SCOPED_TAG: Final = "scoped"
+
 # The most nodes that a preview names for one reason.
 _NAMED_MAX: Final = 10_000
 
@@ -188,7 +191,7 @@ class _HostsCopy:
 
     def __init__(self, context: ApiContext) -> None:
         self._context = context
-        self._tag_prefix = ""
+        self._tag_prefix = ""  # empty until the first refresh
         self._version = 0
         self._hosts: dict[str, _CachedHost] = {}
         self._failed_check_node_ids: set[str] = set()
@@ -199,17 +202,17 @@ class _HostsCopy:
         """Return the changes since a tag. Without a tag of this process, return all hosts as they are now."""
         async with self._lock:
             # Later pages reuse the cache that the first page has filled. Otherwise each page would read all hosts.
-            is_stale = not self._tag_prefix or self._context.world.clock.monotonic_ms() >= self._stale_at_ms
+            is_unfilled = not self._tag_prefix
+            is_stale = is_unfilled or self._context.world.clock.monotonic_ms() >= self._stale_at_ms
             starts_full_list = not since and not after
             if is_stale or starts_full_list:
                 await self._refresh()
-            prefix, _, version = since.rpartition(".")
-            is_full_list = not (prefix == self._tag_prefix and version.isascii() and version.isdigit())
-            client_version = -1 if is_full_list else int(version)
+            client_version = self._version_of(since)
+            is_full_list = client_version is None
             changed = sorted(
                 (node_id, host)
                 for node_id, (changed_in_version, host) in self._hosts.items()
-                if changed_in_version > client_version and node_id > after
+                if node_id > after and (client_version is None or changed_in_version > client_version)
             )
             page = changed[:limit]
             return CapacityList(
@@ -220,7 +223,13 @@ class _HostsCopy:
                 gone=[node_id for node_id, host in page if host is None and not is_full_list],
             )
 
+    def _version_of(self, tag: str) -> int | None:
+        """Return the cache version that a tag names, or None if this cache did not issue the tag."""
+        prefix, _, version = tag.rpartition(".")
+        return int(version) if prefix == self._tag_prefix and version.isascii() and version.isdigit() else None
+
     async def _refresh(self) -> None:
+        """Read all hosts. Those that differ from the cache get the next version."""
         world = self._context.world
         began_ms = world.clock.monotonic_ms()
         found = {host.node_id: host for host in await hosts.read(self._context.database)}
@@ -228,8 +237,8 @@ class _HostsCopy:
         starts_over = len(self._hosts) > len(found) + fleet.GONE_MAX
         cached = {} if starts_over else self._hosts
         failed_check_node_ids = await host_checks.find_failed_hosts(self._context.database, list(found))
-        # A host has also changed if its last host check has begun or ceased to be a failure.
-        changed = list(found.keys() & (failed_check_node_ids ^ self._failed_check_node_ids))
+        newly_failed_or_fixed = failed_check_node_ids ^ self._failed_check_node_ids
+        changed = list(found.keys() & newly_failed_or_fixed)
         async for chunk in paced_slices(list(found.keys() | cached.keys()), _HOSTS_PER_SLICE):
             changed += [node_id for node_id in chunk if cached.get(node_id, _NOT_CACHED).host != found.get(node_id)]
         if not self._tag_prefix or starts_over:
@@ -263,23 +272,23 @@ async def list_capacity(
     cache: _HostsCopy = request.app.state.capacity
     if caller.labels is None:
         return await _encode_page(await cache.answer(since, after=after or "", limit=limit))
-    # A delta would reveal hosts that have left the caller's label scope.
-    # So this caller gets a fixed tag that matches no cache version, and always receives the full list.
-    all_hosts = await cache.answer("scoped" if since else "", after=after or "", limit=None)
+    # A delta would reveal hosts that have left the caller's label scope, so this caller gets the full list.
+    # A caller that polls still passes a tag, because a request without one reads all hosts from the database.
+    all_hosts = await cache.answer(_SCOPED_TAG if since else "", after=after or "", limit=None)
     in_scope = await label_scopes.within(context.database, caller, [item.node_id for item in all_hosts.items]) or ()
     # The page is cut last, so that its cursor names no host outside the scope.
     visible = [item for item in all_hosts.items if item.node_id in in_scope]
     items = visible[:limit]
     cursor = items[-1].node_id if len(items) < len(visible) else None
-    return await _encode_page(CapacityList(items=items, next=cursor, tag="scoped"))
+    return await _encode_page(CapacityList(items=items, next=cursor, tag=_SCOPED_TAG))
 
 
 async def _encode_page(page: CapacityList) -> Response:
     """Encode a page in chunks. FastAPI would encode all hosts in one step, which blocks the event loop."""
     chunks = paced_slices(page.items, _HOSTS_PER_SLICE)
-    items = [",".join(map(CapacityShape.model_dump_json, chunk)) async for chunk in chunks]
+    items_json = ",".join([",".join(map(CapacityShape.model_dump_json, chunk)) async for chunk in chunks])
     other_fields = page.model_dump_json(exclude={"items"}).removeprefix("{")
-    return Response(f'{{"items":[{",".join(items)}],{other_fields}', media_type="application/json")
+    return Response(f'{{"items":[{items_json}],{other_fields}', media_type="application/json")
 
 
 @router.post("/enable")
@@ -449,6 +458,7 @@ async def _preview_booking(queries: Queries, caller: Principal, request: Preview
         given["node_ids"] = [given.pop("node_id"), *given.get("node_ids", ())]
     if extra := given.keys() - BookingRequest.model_fields.keys():
         raise refuse(Reason.BAD_REQUEST, f"only an instance has `{min(extra)}`: leave that out, or leave out the end")
+    # `given` omits zeros. These two are passed even then, so that they are validated instead of defaulted.
     booking_request = BookingRequest(**dict[str, Any](given, gpus=request.gpus, nodes=request.nodes))
     await label_scopes.check_nodes(queries, caller, booking_request.node_ids)
     demand = calendar.checked(booking_demand(booking_request, caller), now_ms=await controller_runs.now_ms(queries))

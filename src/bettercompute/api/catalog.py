@@ -1,7 +1,8 @@
 """`/v1/plans` and `/v1/prices`: what customers can order, and what it costs. See docs/customers/plans.md.
 
 A plan is a size of instance with its price. Each change makes a new version, and an instance keeps the version that it
-was ordered with. `as_version` in a request enters a version again that was lost in a database restore.
+was ordered with. A database restore can lose a version that instances still name. A request with `as_version` recreates
+that version under its old number.
 """
 
 from __future__ import annotations
@@ -134,11 +135,12 @@ def _plan_fields(request: PlanChange) -> dict[str, Any]:
     values = request.model_dump(exclude_unset=True, exclude={"as_version"})
     if request.as_version is not None:
         values["version"] = request.as_version
-    amounts = ("hourly", "monthly", "backups_monthly")
-    return values | {name: parse_amount(values[name]) for name in amounts if values.get(name)}
+    price_fields = ("hourly", "monthly", "backups_monthly")
+    return values | {name: parse_amount(values[name]) for name in price_fields if values.get(name)}
 
 
 async def _shapes(queries: Queries, plans: Sequence[Plan], caller: Principal) -> list[PlanShape]:
+    """Build the responses for plans. Only staff see which hosts and which storage pool a plan uses."""
     blanked_fields = {} if caller.is_staff else {"selector": "", "pool": ""}
     currency = (await ledger.state(queries)).currency
     networks_by_name = await networks.get_many(queries, [plan.network for plan in plans])
@@ -147,9 +149,10 @@ async def _shapes(queries: Queries, plans: Sequence[Plan], caller: Principal) ->
     shapes = []
     for plan in plans:
         terms: dict[str, Any] = catalog.terms_of(plan) | blanked_fields | reachability[plan.network]
-        price = tariff.volume_price(plan.pool, prices)
         terms["takes_volumes"] = bool(plan.pool)
-        shapes.append(PlanShape(**terms, currency=currency, volume_gib=None if price is None else exact(price)))
+        volume_price = tariff.volume_price(plan.pool, prices)
+        price_per_gib = None if volume_price is None else exact(volume_price)
+        shapes.append(PlanShape(**terms, currency=currency, volume_gib=price_per_gib))
     return shapes
 
 

@@ -75,14 +75,15 @@ async def preview(
     with_occupancy: Annotated[bool, Query(description="Fill `occupancy` whatever the kind.")] = False,
 ) -> Preview:
     """Check a run or a rollout and return its nodes, without making commands. A run takes at most 20,000 of them."""
-    run = await _enqueue_request(request, context, caller)
+    enqueue_request = await _enqueue_request(request, context, caller)
     # The preview may be of a rollout, which takes more nodes than a run.
-    plan = await plan_run(context.database, replace(run, targets=replace(run.targets, nodes_max=ROLLOUT_NODES_MAX)))
+    rollout_targets = replace(enqueue_request.targets, nodes_max=ROLLOUT_NODES_MAX)
+    plan = await plan_run(context.database, replace(enqueue_request, targets=rollout_targets))
     needs_occupancy = plan.kind.disturbs or with_occupancy
-    targets: list[Asked] = []
+    node_shapes: list[Asked] = []
     occupancy_by_node, occupancy_shapes = {}, {}
     for page in stored_rollouts.pages_of(plan.nodes):
-        targets += [Asked(node_id=node.node_id, state=node.state) for node in page]
+        node_shapes += [Asked(node_id=node.node_id, state=node.state) for node in page]
         if needs_occupancy:
             page_occupancy = await visible_occupancy(context.database, caller, [node.node_id for node in page])
             occupancy_by_node.update(page_occupancy)
@@ -92,7 +93,7 @@ async def preview(
         await asyncio.sleep(0)  # let other requests run
     answer = Preview(
         kind=plan.kind.name,
-        nodes=targets,
+        nodes=node_shapes,
         approvals_required=plan.approvals_required,
         destructive=plan.kind.destructive,
     )
@@ -221,7 +222,7 @@ async def get_command(
         raise no_command(command_id)
     shape = command_shape(command, now_ms=await controller_runs.now_ms(context.database), login=caller.login)
     if shape.payload and scripts.is_script(KINDS.get(command.kind)):
-        # Show a script's payload as it is in the signed body that the node gets.
+        # The payload that listings show has its long strings truncated. The signed body has the whole script.
         signed = await commands.signed_body(context.database, command_id=command_id)
         if signed is not None:
             shape.payload = message_json(scripts.payload_of(signed.body))

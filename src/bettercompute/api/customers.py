@@ -205,7 +205,7 @@ async def add_customer_link(
             lifetime_ms=body.ttl_ms,
             secret=secret,
             asked_by=caller.name,
-            ends_at_ms=caller.expires_at_ms,
+            ends_at_ms=caller.expires_at_ms,  # the link expires with the caller's token at the latest
             person=body.person,
         )
         return _Expiry(expires_at_ms=expires_at_ms)
@@ -287,6 +287,7 @@ async def _shapes(queries: Queries, found: Sequence[Customer], caller: Principal
             warnings += [f"{loophole.problem}: {loophole.fix}" for loophole in its_loopholes]
         counts = resource_counts[customer.name]
         is_suspended = customer.state is CustomerState.SUSPENDED
+        has_pooled_plan = any(plan in pooled_plans for plan in customer.plans)
         running_termination = terminations.get(customer.name)
         termination_message = "" if running_termination is None else running_termination.message
         shapes.append(
@@ -302,7 +303,7 @@ async def _shapes(queries: Queries, found: Sequence[Customer], caller: Principal
                 held=quota_usage[customer.name]._asdict(),
                 bookings=counts["bookings"],
                 machines=counts["machines"],
-                volumes_offered=counts["volumes"] > 0 or not pooled_plans.isdisjoint(customer.plans),
+                volumes_offered=counts["volumes"] > 0 or has_pooled_plan,
                 # Settled: the last suspension or resumption has been applied to all instances.
                 settled=not customer.unsettled,
                 operation_id=operations.id_for_suspension(

@@ -108,11 +108,12 @@ async def list_events(
     patterns = checked_patterns(types or ())
     bounds = await outbox.bounds(context.database)
     event_filter = partial(_visible_events, context, caller, node_id, patterns)
-    since_position = 0
+    since_position = 0  # the first position that `since` allows
     if since is not None:
         first_since = await outbox.position_at(context.database, since_ms=int(since.timestamp() * 1000))
         since_position = bounds.last_position + 1 if first_since is None else first_since  # None: no event is so new
     if EVENT_STREAM in accept:
+        # The stream starts after this position. Without one, it starts after the latest event.
         position = last_event_id if last_event_id is not None else after
         if position is not None and position > bounds.last_position:
             # Refuse a future position: the stream would silently skip every new event up to it.
@@ -136,6 +137,7 @@ async def list_events(
         page_size=limit,
         types=patterns,
     )
+    # A short page has exhausted only its span. The next span may hold more events.
     next_position = page[-1].position if len(page) == limit else span.continue_after
     return EventPage(
         items=[event_shape(event) for event in await event_filter(page)],
@@ -165,7 +167,9 @@ async def _visible_events(
         matching = [event for event in matching if any(fnmatchcase(event.type, pattern) for pattern in patterns)]
     node_ids = {event.node_id for event in matching if event.node_id is not None}
     in_scope = await label_scopes.within(context.database, caller, node_ids)
-    return matching if in_scope is None else [event for event in matching if event.node_id in in_scope]
+    if in_scope is None:  # the caller has no label scope
+        return matching
+    return [event for event in matching if event.node_id in in_scope]
 
 
 def _subscribe(context: ApiContext, after: int, event_filter: EventFilter, caller: Principal) -> Response:
@@ -231,7 +235,7 @@ async def follow(
             after = oldest_kept - 1
         else:
             # Send the start position, so that a client that loses the connection before the first event can resume.
-            yield f": {after}\nid: {after}\n\n"
+            yield _position_frame(after)
         idle_since_s = asyncio.get_running_loop().time()
         ends_at_s = idle_since_s + FOLLOW_S
         while asyncio.get_running_loop().time() < ends_at_s:
@@ -249,12 +253,18 @@ async def follow(
                 idle_since_s = now_s
             elif now_s - idle_since_s > KEEP_ALIVE_S:
                 # Include the position, so that a client with a narrow filter resumes after the events it skipped.
-                yield f": {after}\nid: {after}\n\n"
+                yield _position_frame(after)
                 idle_since_s = now_s
-            if len(page) < FOLLOW_ROWS:
+            has_caught_up = len(page) < FOLLOW_ROWS
+            if has_caught_up:
                 await context.finished.wait(timeout_s=KEEP_ALIVE_S, channel=channels.STREAM)
     finally:
         context.finished.subscribers -= 1
+
+
+def _position_frame(position: int) -> str:
+    """Return a frame without an event: a comment, and the id that the client resumes from."""
+    return f": {position}\nid: {position}\n\n"
 
 
 def _frame(name: str, data: dict[str, Any], *, position: int) -> str:

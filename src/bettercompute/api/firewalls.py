@@ -66,13 +66,13 @@ async def list_firewalls(
     ] = False,
 ) -> Page[FirewallShape]:
     """List firewalls, the oldest first."""
-    # `scope` is None if the caller may not see that owner.
-    if (scope := narrowed(caller, owner)) is None:
+    if (scope := narrowed(caller, owner)) is None:  # the caller may not see that owner
         return Page(items=[], next=None)
     if complete:
         await firewalls.check_complete(context.database, owner=scope.owner)
     page = await stored.page(context.database, owner=scope.owner, after=after or "", page_size=limit)
-    items = list(map(_shape, page, await stored.uses(context.database, page), strict=True))
+    uses = await stored.uses(context.database, page)
+    items = [_shape(firewall, use) for firewall, use in zip(page, uses, strict=True)]
     return Page(items=items, next=next_cursor(page, limit, lambda last: last.firewall_id))
 
 
@@ -184,12 +184,14 @@ async def preview_firewalls(
 
 async def _wait_for_members(database: Database, shape: ChangedFirewallShape) -> ChangedFirewallShape:
     """Wait for the members to get the change. A program that then reads a member expects the new rules."""
+    # This stub only identifies the firewall. `stored.uses` reads its current version from the database.
     firewall = Firewall(firewall_id=shape.firewall_id, owner=shape.owner, name=shape.name)
     for _ in range(_WAIT_POLLS):
         if not shape.pending_count:
             break
         await asyncio.sleep(_POLL_S)
-        shape.pending_count = (await stored.uses(database, [firewall]))[0].pending
+        [use] = await stored.uses(database, [firewall])
+        shape.pending_count = use.pending
     return shape
 
 
@@ -221,6 +223,7 @@ def _shape(firewall: Firewall, use: Use) -> FirewallShape:
 
 def _rule_shape(firewall: Firewall, text: str) -> FirewallRuleShape:
     rule = rules.parse_rule(text.removeprefix(OUT))
+    # A rule gives its protocol as a name such as `tcp`, as an IP protocol number such as `47`, or not at all.
     protocol_number = int(rule.protocol) if rule.protocol.isdigit() else None
     return FirewallRuleShape(
         rule_id=firewall.rule_id(text),

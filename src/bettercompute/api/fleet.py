@@ -87,7 +87,7 @@ class FleetShape(Model):
     """By id, for those of `nodes` that have any."""
 
 
-class _Host(NamedTuple):
+class _Inventory(NamedTuple):
     """A node's host name and address from its inventory, and when it reported them."""
 
     reported_ms: int = 0
@@ -95,7 +95,7 @@ class _Host(NamedTuple):
     address: str = ""
 
 
-_UNREPORTED: Final = _Host()
+_UNREPORTED: Final = _Inventory()
 
 
 class FleetCopy:
@@ -107,13 +107,13 @@ class FleetCopy:
         self._tag_prefix = ""
         self._version = 0
         self._nodes: dict[str, FleetNode] = {}
-        self._hosts: dict[str, _Host] = {}
+        self._inventories: dict[str, _Inventory] = {}
         self._changed_in_version: dict[str, int] = {}
         self._deleted_in_version: dict[str, int] = {}
         # Compressed responses, by the version in the caller's tag. The key None has the whole fleet.
         self._answers: dict[int | None, bytes] = {}
         # The response's fields `has_instances` and `has_gpus`.
-        self._in_use: dict[str, bool] = {}
+        self._features: dict[str, bool] = {}
         self._read_at_ms = 0
         self._stale_at_ms = 0
         self._lock = asyncio.Lock()
@@ -149,16 +149,16 @@ class FleetCopy:
         async with self._lock:
             await self._refresh()
             fleet_nodes = list(self._nodes.values())
-        scope = (caller.labels or {}).items()
+        required_labels = (caller.labels or {}).items()
         visible: list[FleetNode] = []
         async for chunk in paced_slices(fleet_nodes, _NODES_PER_SLICE):
             # Narrow the chunk cheaply by the cached labels first. The database then makes the final decision.
             label_texts = {node.labels for node in chunk}
-            matching_texts = {text for text in label_texts if scope <= json.loads(text).items()}
+            matching_texts = {text for text in label_texts if required_labels <= json.loads(text).items()}
             candidate_ids = [node.node_id for node in chunk if node.labels in matching_texts]
             in_scope = await label_scopes.within(self._context.database, caller, candidate_ids)
             visible += [node for node in chunk if in_scope is None or node.node_id in in_scope]
-        return await _encoded(visible, self._hosts, in_use=self._in_use, level=CHANGES_LEVEL)
+        return await _encoded(visible, self._inventories, features=self._features, level=CHANGES_LEVEL)
 
     async def _refresh(self) -> None:
         clock = self._context.world.clock
@@ -167,36 +167,40 @@ class FleetCopy:
         if is_fresh:
             return
         fleet_nodes, changed, with_new_inventory = await self._read_nodes()
-        in_use = {
+        features = {
             "has_instances": await instance_views.in_use(self._context.database),
             "has_gpus": await booking_table.in_use(self._context.database),
         }
-        new_hosts = await self._read_hosts(with_new_inventory)
+        new_inventories = await self._read_inventories(with_new_inventory)
         # Nothing is awaited from here on, so a read that fails or is cancelled leaves the copy as it was.
-        self._hosts.update(new_hosts)
-        changed.extend(new_hosts.keys())
-        if in_use != self._in_use:
-            self._in_use = in_use
+        self._inventories.update(new_inventories)
+        changed.extend(new_inventories.keys())
+        if features != self._features:
+            self._features = features
             self._answers.clear()
         gone = self._nodes.keys() - fleet_nodes.keys()
-        if not self._tag_prefix or len(self._deleted_in_version) > GONE_MAX:
+        is_first_read = not self._tag_prefix
+        if is_first_read or len(self._deleted_in_version) > GONE_MAX:  # a new prefix invalidates all tags
             self._tag_prefix = self._context.world.ids.random_bytes(6).hex()
             self._deleted_in_version.clear()
             self._answers.clear()
         if changed or gone:
-            self._version += 1
-            self._answers.clear()
-            self._changed_in_version.update(dict.fromkeys(changed, self._version))
-            for node_id in gone:
-                del self._changed_in_version[node_id]
-                self._hosts.pop(node_id, None)
-                self._deleted_in_version[node_id] = self._version
-            for node_id in changed:
-                self._deleted_in_version.pop(node_id, None)
+            self._add_version(changed=changed, gone=gone)
         self._nodes = fleet_nodes
         now_ms = clock.monotonic_ms()
         self._read_at_ms = began_ms
         self._stale_at_ms = now_ms + min(AGE_MS_MAX, max(AGE_MS_MIN, AGE_PER_READ * (now_ms - began_ms)))
+
+    def _add_version(self, *, changed: Sequence[str], gone: Iterable[str]) -> None:
+        self._version += 1
+        self._answers.clear()
+        self._changed_in_version.update(dict.fromkeys(changed, self._version))
+        for node_id in gone:
+            del self._changed_in_version[node_id]
+            self._inventories.pop(node_id, None)
+            self._deleted_in_version[node_id] = self._version
+        for node_id in changed:  # a deleted node may have joined again
+            self._deleted_in_version.pop(node_id, None)
 
     async def _read_nodes(self) -> tuple[dict[str, FleetNode], list[str], list[FleetNode]]:
         """Return all nodes, the ids of those that differ from the copy, and the nodes with a newer inventory."""
@@ -217,45 +221,46 @@ class FleetCopy:
                     current = node._replace(labels=label_sets.setdefault(node.labels, node.labels))
                     changed.append(node.node_id)
                 fleet_nodes[current.node_id] = current
-                if current.host_reported_ms != self._hosts.get(current.node_id, _UNREPORTED).reported_ms:
+                if current.host_reported_ms != self._inventories.get(current.node_id, _UNREPORTED).reported_ms:
                     with_new_inventory.append(current)
             if len(page) < _NODES_PER_SLICE:
                 return fleet_nodes, changed, with_new_inventory[:_HOSTS_PER_READ]
             after = page[-1].node_id
 
-    async def _read_hosts(self, with_new_inventory: Sequence[FleetNode]) -> dict[str, _Host]:
+    async def _read_inventories(self, with_new_inventory: Sequence[FleetNode]) -> dict[str, _Inventory]:
         if not with_new_inventory:
             return {}
         found = await hosts.read(self._context.database, [node.node_id for node in with_new_inventory])
-        new_hosts: dict[str, _Host] = {}
+        new_inventories: dict[str, _Inventory] = {}
         for node in with_new_inventory:
             if host := found.get(node.node_id):
-                new_hosts[node.node_id] = _Host(node.host_reported_ms, host.hostname, host.address)
+                new_inventories[node.node_id] = _Inventory(node.host_reported_ms, host.hostname, host.address)
             else:
-                new_hosts[node.node_id] = _UNREPORTED
-        return new_hosts
+                new_inventories[node.node_id] = _UNREPORTED
+        return new_inventories
 
     async def _encode(self, client_version: int | None) -> bytes:
         tag = f"{self._tag_prefix}.{self._version}"
         if client_version is None:
-            return await _encoded([*self._nodes.values()], self._hosts, tag=tag, in_use=self._in_use, level=WHOLE_LEVEL)
+            all_nodes = list(self._nodes.values())
+            return await _encoded(all_nodes, self._inventories, tag=tag, features=self._features, level=WHOLE_LEVEL)
         changed = [
             self._nodes[node_id] for node_id, version in self._changed_in_version.items() if version > client_version
         ]
         gone = [node_id for node_id, version in self._deleted_in_version.items() if version > client_version]
         return await _encoded(
-            changed, self._hosts, tag=tag, gone=gone, whole=False, in_use=self._in_use, level=CHANGES_LEVEL
+            changed, self._inventories, tag=tag, gone=gone, whole=False, features=self._features, level=CHANGES_LEVEL
         )
 
 
 async def _encoded(
     fleet_nodes: Sequence[FleetNode],
-    known_hosts: Mapping[str, _Host],
+    inventories: Mapping[str, _Inventory],
     *,
     tag: str = "",
     gone: Iterable[str] = (),
     whole: bool = True,
-    in_use: dict[str, bool],
+    features: dict[str, bool],
     level: int,
 ) -> bytes:
     """Return a `FleetShape` as JSON, compressed with gzip at `level`. Other requests run between its chunks."""
@@ -264,18 +269,20 @@ async def _encoded(
     async for chunk in paced_slices(fleet_nodes, _NODES_PER_SLICE):
         rows, details = [], {}
         for node in chunk:
-            host = known_hosts.get(node.node_id, _UNREPORTED)
+            inventory = inventories.get(node.node_id, _UNREPORTED)
             label_index = label_indexes.setdefault(node.labels, len(label_indexes))
             # The first five fields are the id, state, since_ms, site and role.
-            rows.append((*node[:5], host.address or node.address, node.flags, label_index))
-            if node_details := _details(node, host):
+            rows.append((*node[:5], inventory.address or node.address, node.flags, label_index))
+            if node_details := _details(node, inventory):
                 details[node.node_id] = node_details
         row_texts.append(_json_without_brackets(rows))
         if details:
             details_texts.append(_json_without_brackets(details))
-    head = {"tag": tag, "release": bettercompute.__version__, "whole": whole, "gone": list(gone), **in_use}
+    head = {"tag": tag, "release": bettercompute.__version__, "whole": whole, "gone": list(gone), **features}
     # The labels come from the database as JSON text, so splice them in without parsing.
-    labels, all_rows, all_details = (",".join(texts) for texts in (label_indexes, row_texts, details_texts))
+    labels = ",".join(label_indexes.keys())
+    all_rows = ",".join(row_texts)
+    all_details = ",".join(details_texts)
     head_json = _json_without_brackets(head)
     text = f'{{"labels":[{labels}],{head_json},"nodes":[{all_rows}],"details":{{{all_details}}}}}'
     # Unlike the JSON encoder, zlib releases the interpreter's lock, so a thread does not hold up the event loop.
@@ -287,11 +294,12 @@ def _json_without_brackets(value: object) -> str:
     return json.dumps(value, separators=(",", ":"))[1:-1]
 
 
-def _details(node: FleetNode, host: _Host) -> dict[str, Any]:
+def _details(node: FleetNode, inventory: _Inventory) -> dict[str, Any]:
+    """Return the fields of a `FleetDetailsShape`. `node.address` is where the node's session came from."""
     details: dict[str, Any] = {}
-    if host.hostname not in {"", node.node_id}:
-        details["hostname"] = host.hostname
-    if host.address and node.address not in {"", host.address}:
+    if inventory.hostname not in {"", node.node_id}:
+        details["hostname"] = inventory.hostname
+    if inventory.address and node.address not in {"", inventory.address}:
         details["peer_address"] = node.address
     if node.conditions:
         details["conditions"] = json.loads(node.conditions)

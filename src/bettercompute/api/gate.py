@@ -42,18 +42,13 @@ async def check_request(request: HTTPConnection) -> None:
     caller = authenticated(request)
     for access in declared:
         role_suffices = caller.role >= min(access.role, Role.OPERATOR)  # a customer never needs more than `OPERATOR`
-        # `access` is about to refuse this customer, because the route does not accept its kind. If the path names
-        # another customer's instance or booking, respond `not-found` instead, as every other route does.
-        if caller.owner is not None and role_suffices and not access.takes(caller):
+        is_refused_as_customer = caller.owner is not None and role_suffices and not access.takes(caller)
+        if is_refused_as_customer:
+            # If the path names another customer's instance or booking, respond `not-found`, as every other route does.
             await _check_path_ids_visible(request, Scope(owner=caller.owner))
-        await access(request)
+        await access(request)  # raises if the caller lacks this access
     if request.scope["query_string"]:
-        # Ignoring a misspelled filter would list everything. A program that acts on the list would then hit every node.
-        known = sorted({field.alias for part in _parts(route.dependant) for field in part.query_params})
-        for name in request.query_params:
-            if name not in known:
-                takes = f"takes {', '.join(known)}" if known else "takes none"
-                raise refuse(Reason.BAD_REQUEST, f"unknown query parameter {shown(name)}: {route.path_format} {takes}")
+        _refuse_unknown_query_parameters(request)
     if caller.self_service:
         await self_service.check(request)
     if caller.customer_prefix is not None:  # a shop (an external billing system)
@@ -64,12 +59,24 @@ async def check_request(request: HTTPConnection) -> None:
 
 def claims_own_key(dependant: Dependant) -> bool:
     """Return whether a route takes `Idempotency-Key` itself, to claim it in the transaction of its work."""
-    return any(field.alias == repeated_requests.HEADER for part in _parts(dependant) for field in part.header_params)
+    return any(
+        field.alias == repeated_requests.HEADER for part in _flattened(dependant) for field in part.header_params
+    )
 
 
 def declared_access(dependant: Dependant) -> list[Access]:
     """Return what a route requires of its caller, directly or through its dependencies."""
-    return [part.call for part in _parts(dependant) if isinstance(part.call, Access)]
+    return [part.call for part in _flattened(dependant) if isinstance(part.call, Access)]
+
+
+def _refuse_unknown_query_parameters(request: HTTPConnection) -> None:
+    # Ignoring a misspelled filter would list everything. A program that acts on the list would then hit every node.
+    route = request.scope["route"]
+    known = sorted({field.alias for part in _flattened(route.dependant) for field in part.query_params})
+    for name in request.query_params:
+        if name not in known:
+            takes = f"takes {', '.join(known)}" if known else "takes none"
+            raise refuse(Reason.BAD_REQUEST, f"unknown query parameter {shown(name)}: {route.path_format} {takes}")
 
 
 async def _check_path_ids_visible(request: HTTPConnection, scope: Scope) -> None:
@@ -81,8 +88,8 @@ async def _check_path_ids_visible(request: HTTPConnection, scope: Scope) -> None
         await bookings.find(database, booking_id, scope)
 
 
-def _parts(dependant: Dependant) -> Iterator[Dependant]:
+def _flattened(dependant: Dependant) -> Iterator[Dependant]:
     """Yield a route's dependant and all its dependencies, recursively."""
     yield dependant
     for dependency in dependant.dependencies:
-        yield from _parts(dependency)
+        yield from _flattened(dependency)

@@ -79,13 +79,11 @@ async def list_images(
     """
     database, scope = context.database, scope_of(caller)
     if backup_of is None:
-        # Staff see all images. A caller who is neither staff nor a customer gets "", and sees only those without an
-        # owner.
-        customer = None if caller.is_staff else (caller.owner or "")
-        # `owner=` limits what the caller may see. `owned_by=` is the filter that the request asks for.
+        # None shows all images. "" is for a caller who is neither staff nor a customer: only images without an owner.
+        visible_to = None if caller.is_staff else (caller.owner or "")
         page = await stored_images.list_page(
             database,
-            owner=customer,
+            owner=visible_to,
             after=after or "",
             page_size=limit,
             isos=_ISOS[kind],
@@ -110,19 +108,19 @@ async def list_images(
     backup_shapes = await _backup_shapes(
         database, [image.name for image in page if image.backup_of or image.is_template], caller
     )
-    customer_tokens = await _customers_among_creators(database, page)
+    customer_tokens = await _customer_token_names(database, page)
+    # A label-scoped caller sees a backup only if its source instance is within the scope.
+    visible = [image for image in page if not image.backup_of or not scope.labels or image.backup_of in sources]
     return Page(
         items=[
             _shape(
                 image.in_store(context.backup_store),
                 caller,
-                sources.get(image.backup_of or ""),
-                backup_shapes.get(image.name),
-                customer_tokens,
+                source=sources.get(image.backup_of or ""),
+                backup=backup_shapes.get(image.name),
+                customer_tokens=customer_tokens,
             )
-            for image in page
-            # A label-scoped caller sees a backup only if its source instance is within the scope.
-            if not (image.backup_of and scope.labels) or image.backup_of in sources
+            for image in visible
         ],
         next=next_cursor(page, limit, lambda last: last.name),
     )
@@ -133,7 +131,7 @@ async def add_image(request: ImageRequest, context: Context, caller: callers.Ope
     """Add an image. Adding the same one again changes nothing."""
     if not _SHA256.fullmatch(request.sha256):
         raise refuse(Reason.BAD_REQUEST, "sha256 is not 64 hexadecimal digits: `sha256sum FILE` prints them")
-    if request.name == RAMDISK_IMAGE:
+    if request.name == RAMDISK_IMAGE:  # `ramdisk` is both the name of that image and its format
         await _check_may_change_ramdisk(context.database, caller, adds_ramdisk=request.format == RAMDISK_IMAGE)
     fields = request.model_dump(exclude={"sha256", "replace", "source", "if_sha256"})
     fields |= {"licences": sorted(set(request.licences)), "cloud_init": request.format != iso_files.FORMAT}
@@ -277,7 +275,8 @@ def _passes_owner_filter(image: Image, owner: str | None) -> bool:
 async def _check_may_change_ramdisk(queries: Queries, caller: Principal, *, adds_ramdisk: bool) -> None:
     """Let only an admin change the ramdisk: a modified one could read and write every inspected disk."""
     stored = await stored_images.get(queries, RAMDISK_IMAGE)
-    if caller.role < Role.ADMIN and (adds_ramdisk or (stored is not None and stored.format == RAMDISK_IMAGE)):
+    is_ramdisk_stored = stored is not None and stored.format == RAMDISK_IMAGE  # a disk image may have the name too
+    if caller.role < Role.ADMIN and (adds_ramdisk or is_ramdisk_stored):
         raise refuse(
             Reason.ACCESS_DENIED,
             f"the ramdisk runs as root on every machine, so {caller.name} may not change it: use an admin's token",
@@ -288,11 +287,11 @@ async def _read_image(context: ApiContext, queries: Queries, name: str, caller: 
     image, source = await images.find(queries, name, scope_of(caller))
     backup = (await _backup_shapes(queries, [name], caller)).get(name)
     return _shape(
-        image.in_store(context.backup_store), caller, source, backup, await _customers_among_creators(queries, [image])
+        image.in_store(context.backup_store), caller, source, backup, await _customer_token_names(queries, [image])
     )
 
 
-async def _customers_among_creators(queries: Queries, found: Sequence[Image]) -> set[str]:
+async def _customer_token_names(queries: Queries, found: Sequence[Image]) -> set[str]:
     """Return the names of the customer tokens that created any of these backups."""
     creators = {image.created_by for image in found if image.backup_of}
     return await api_tokens.of_customers(queries, creators) if creators else set()
@@ -306,7 +305,7 @@ def _shape(
     customer_tokens: Collection[str] = (),
 ) -> ImageShape:
     is_staff = caller.is_staff
-    shows_backup_details = is_staff or not image.is_template
+    shows_backup_details = is_staff or not image.is_template  # to a customer, a template is an ordinary image
     return ImageShape(
         name=image.name,
         url=without_query(image.url) if is_staff else None,
@@ -352,12 +351,12 @@ def _source_shape(image: Image) -> ImageSourceShape:
 
 async def _backup_shapes(queries: Queries, names: Sequence[str], caller: Principal) -> dict[str, BackupShape]:
     found = await backups.of_images(queries, names)
-    verdicts = await restorable.assess_chains(queries, found)
-    return {name: _backup_shape(backup, verdicts[name], is_staff=caller.is_staff) for name, backup in found.items()}
+    statuses = await restorable.assess_chains(queries, found)
+    return {name: _backup_shape(backup, statuses[name], is_staff=caller.is_staff) for name, backup in found.items()}
 
 
-def _backup_shape(backup: Backup, verdict: restorable.ChainStatus, *, is_staff: bool) -> BackupShape:
-    if verdict.damage:
+def _backup_shape(backup: Backup, chain_status: restorable.ChainStatus, *, is_staff: bool) -> BackupShape:
+    if chain_status.damage:
         state = "damaged"
     elif backup.verified_at_ms:
         state = "verified"
@@ -365,8 +364,8 @@ def _backup_shape(backup: Backup, verdict: restorable.ChainStatus, *, is_staff: 
         state = "stored"
     return BackupShape(
         state="verifying" if backup.verify_command_id else state,
-        restorable=verdict.is_restorable,
-        message="; ".join(filter(None, (verdict.problem, backup.verify_message))) if is_staff else "",
+        restorable=chain_status.is_restorable,
+        message="; ".join(filter(None, (chain_status.problem, backup.verify_message))) if is_staff else "",
         incremental=backup.manifest.incremental,
         why_whole=backup.manifest.why_whole,
         consistency="quiesced" if backup.manifest.quiesced else "crash-consistent",

@@ -9,7 +9,8 @@ must not learn node ids. `instance.entry` and `row.entry` are the instance's spe
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Literal
+from collections.abc import Mapping
+from typing import Annotated, Any, Final, Literal
 
 from fastapi import APIRouter, Query
 from pydantic import Field
@@ -104,7 +105,7 @@ async def get_instance_table(
 ) -> InstanceTable:
     """Return every instance that the caller may see in a few columns, or what has changed."""
     database, owner = context.database, caller.owner
-    # The id of the oldest open transaction. It becomes the response's tag.
+    # The tag is the id of the oldest open transaction. Every change that this response misses has that id or a higher.
     horizon = await instance_views.horizon(database)
     since_transaction = _parse_tag(since, horizon=horizon)
     page = await instance_views.page(
@@ -112,7 +113,7 @@ async def get_instance_table(
     )
     visible = await _visible_rows(database, caller, page)
     offline_hosts = await instance_views.hosts_away(database, owner=owner) if owner and not caller.self_service else {}
-    live = [(row, messages.InstanceSpec.FromString(row.entry)) for row in visible if row.state != "deleted"]
+    existing = [(row, messages.InstanceSpec.FromString(row.entry)) for row in visible if row.state != "deleted"]
     gone = [row.instance_id for row in visible if row.state == "deleted"]
     if owner and since_transaction is not None:  # the page lacks an instance that now belongs to another customer
         gone += await transfers.list_transferred_from(database, owner, since=since_transaction)
@@ -121,16 +122,16 @@ async def get_instance_table(
         whole=since_transaction is None,
         next=next_cursor(page, _PAGE_ROWS, lambda last: last.instance_id),
         gone=gone,
-        instances=[_row(row._replace(node_id="") if caller.self_service else row, spec) for row, spec in live],
-        gpus={row.instance_id: len(spec.device_ids) for row, spec in live if spec.device_ids},
-        titles={row.instance_id: spec.title for row, spec in live if spec.title},
+        instances=[_row(row._replace(node_id="") if caller.self_service else row, spec) for row, spec in existing],
+        gpus={row.instance_id: len(spec.device_ids) for row, spec in existing if spec.device_ids},
+        titles={row.instance_id: spec.title for row, spec in existing if spec.title},
         hosts_away={node_id: rfc3339(since_ms) for node_id, since_ms in offline_hosts.items()},
         null_routed={
             row.instance_id: [block.prefix for block in own_blocks]
-            for row, spec in live
+            for row, spec in existing
             if (own_blocks := blocks.blocks_of_own_addresses(spec))
         },
-        freeze_failed=[row.instance_id for row, spec in live if spec.freeze == agent_use.FAILED],
+        freeze_failed=[row.instance_id for row, spec in existing if spec.freeze == agent_use.FAILED],
         pending_changes={} if after else await _pending_changes(database, caller),
     )
 
@@ -177,21 +178,22 @@ async def list_instance_timeline(
     # Events and audit entries both have time-ordered UUIDv7 ids, so one id is the cursor of both.
     # None marks a hidden item, which still counts towards the page size and the cursor.
     found: dict[str, TimelineEntry | None] = {}
-    if caller.owner is None:
+    if caller.owner is None:  # the provider sees the whole history
         for change in changes:
             found[change.id] = None if _duplicates_audit_entry(change) else _event_entry(change, caller)
         audit_entries = await audit.of_instance(
             database, instance_id, name=instance.entry.name, before=before, page_size=limit
         )
         found |= {entry.id: _audit_entry(entry, caller) for entry in audit_entries}
-    else:
+    else:  # a customer sees nothing from the time of a former owner
         for change in changes:
             if activity.is_since_last_transfer(instance, change.at_ms, change.payload):
                 found[change.id] = _event_entry(change, caller)
         items = await activity.read_audit_page(database, instance, for_customer=True, before=before, page_size=limit)
         found |= {key: _audit_entry_for_customer(item, owner=caller.owner) for key, item in items.items()}
-    ids = sorted(found, reverse=True)[:limit]
-    return Page(items=[item for key in ids if (item := found[key])], next=next_cursor(ids, limit, str))
+    newest_ids = sorted(found, reverse=True)[:limit]
+    shown = [item for item_id in newest_ids if (item := found[item_id])]
+    return Page(items=shown, next=next_cursor(newest_ids, limit, str))
 
 
 @router.get("/instances/{instance_id}/activity")
@@ -271,26 +273,28 @@ def _event_entry(change: Change, caller: Principal) -> TimelineEntry:
 
 def _audit_entry(entry: audit.Entry, caller: Principal) -> TimelineEntry:
     details = details_for(entry, caller) or {}
-    if entry.action == "instance.rescue":
-        request: str | None = (
-            "ended the rescue" if details.get("off") else f"began a rescue with {details.get('image')}"
-        )
-    elif entry.action in ("instance.set", "instance.change-address") and details.get("after"):
-        request = describe_instance(details, name="it") + (f" ({entry.why})" if entry.why else "")
-    elif entry.action == "instance.move":
-        request = f"began a migration from {details.get('from')} to {details.get('to')}"
-    elif entry.action == "instance.repair":
-        request = f"recovered it on {details.get('to')}, from {details.get('image')}"
-    elif entry.action == "instance.transfer":
-        former, new = (details.get(key) or "no owner" for key in ("former_owner", "owner"))
-        request = f"transferred it from {former} to {new}"
-    elif entry.action == "tunnel.open":
-        kind = details.get("name") or details.get("op")
-        request = f"opened a tunnel ({kind})" if kind else "opened a tunnel"
-    else:
-        request = _TEXT_BY_ACTION.get(entry.action)
-    text = f"{actor_of(entry)} {request}" if request and entry.outcome == "done" else describe_entry(entry)
+    phrase = _action_phrase(entry, details)
+    text = f"{actor_of(entry)} {phrase}" if phrase and entry.outcome == "done" else describe_entry(entry)
     return TimelineEntry(at=rfc3339(entry.at_ms), source="audit", type=entry.action, text=text, details=details)
+
+
+def _action_phrase(entry: audit.Entry, details: Mapping[str, Any]) -> str | None:
+    """Return what the actor did, such as "took a snapshot", or None if the timeline has no wording for the action."""
+    if entry.action == "instance.rescue":
+        return "ended the rescue" if details.get("off") else f"began a rescue with {details.get('image')}"
+    if entry.action in ("instance.set", "instance.change-address") and details.get("after"):
+        return describe_instance(details, name="it") + (f" ({entry.why})" if entry.why else "")
+    if entry.action == "instance.move":
+        return f"began a migration from {details.get('from')} to {details.get('to')}"
+    if entry.action == "instance.repair":
+        return f"recovered it on {details.get('to')}, from {details.get('image')}"
+    if entry.action == "instance.transfer":
+        former, new = (details.get(key) or "no owner" for key in ("former_owner", "owner"))
+        return f"transferred it from {former} to {new}"
+    if entry.action == "tunnel.open":
+        kind = details.get("name") or details.get("op")
+        return f"opened a tunnel ({kind})" if kind else "opened a tunnel"
+    return _TEXT_BY_ACTION.get(entry.action)
 
 
 def _audit_entry_for_customer(item: activity.Item | None, *, owner: str) -> TimelineEntry | None:

@@ -192,17 +192,17 @@ VisibleInstance = Annotated[Instance, Depends(_find_visible_instance)]
 def following_migration(
     instance: Instance, work: Callable[[Transaction, Instance], Awaitable[_Result]], caller: Principal
 ) -> Callable[[Transaction], Awaitable[_Result]]:
-    """Bind `work` to a `VisibleInstance`. A repeated transaction looks it up again, and checks the caller's scope.
+    """Bind `work` to a `VisibleInstance`. A retried transaction looks it up again, and checks the caller's scope.
 
     A request thus succeeds on the new host if a migration has switched hosts while it waited for a lock. This is not
     for a request that is about the instance's present host, such as one that says that the host is off.
     """
-    is_repeated = False
+    is_retry = False
 
     async def bound(transaction: Transaction) -> _Result:
-        nonlocal is_repeated
-        current = await lookup.find_again(transaction, instance, scope_of(caller)) if is_repeated else instance
-        is_repeated = True
+        nonlocal is_retry
+        current = await lookup.find_again(transaction, instance, scope_of(caller)) if is_retry else instance
+        is_retry = True
         return await work(transaction, current)
 
     return bound
@@ -273,7 +273,7 @@ async def create_instance(
     if request.booking_id is not None:
         booking = await bookings.find(context.database, request.booking_id, scope_of(caller))
         placing = replace(placing, booking_id=booking.booking_id)
-    password = request.password and chosen_password(request.password, context.world.ids.random_bytes)
+    password = chosen_password(request.password, context.world.ids.random_bytes) if request.password else None
     work = partial(
         creation.create,
         asker_of(context, caller, over_quota=request.over_quota),
@@ -364,7 +364,7 @@ async def update_instance(
         )
         return await update(transaction, instance)
 
-    return await once(InstanceShape, _changing(instance, work, caller))
+    return await once(InstanceShape, _change_and_respond(instance, work, caller))
 
 
 @router.patch("/{instance_id}/labels")
@@ -378,7 +378,7 @@ async def label_instance(
     """Change the title or the labels. Nothing restarts, and the name stays. It needs no self-service."""
     change = LabelChange(**request.model_dump())
     work = partial(labelling.label_instance, asker_of(context, caller), change=change)
-    return await once(InstanceShape, _changing(instance, work, caller))
+    return await once(InstanceShape, _change_and_respond(instance, work, caller))
 
 
 @router.delete("/{instance_id}")
@@ -399,7 +399,7 @@ async def delete_instance(
             await expire_backups(transaction, instance.instance_id, days=keep_backups_days)
         return deleted
 
-    return await context.database.retrying(_changing(instance, work, caller))
+    return await context.database.retrying(_change_and_respond(instance, work, caller))
 
 
 @router.post("/{instance_id}/start")
@@ -454,7 +454,7 @@ async def change_instance_media(
         restart=request.restart,
         options=GuestOptions(isos=request.isos),
     )
-    return await once(InstanceShape, _changing(instance, work, caller))
+    return await once(InstanceShape, _change_and_respond(instance, work, caller))
 
 
 @router.post("/{instance_id}/rules")
@@ -468,7 +468,7 @@ async def set_instance_rules(
     """Replace its own inbound rules. Unlike a PATCH, this is open to customers without self-service."""
     settings = Settings(allow=request.allow)
     work = partial(lifecycle.update, asker_of(context, caller), settings=settings, restart=False)
-    return await once(InstanceShape, _changing(instance, work, caller))
+    return await once(InstanceShape, _change_and_respond(instance, work, caller))
 
 
 @router.post("/{instance_id}/rebuild")
@@ -481,7 +481,7 @@ async def rebuild_instance(
 ) -> InstanceShape:
     """Replace the root disk with a fresh copy of an image, or restore a backup. Addresses stay."""
     body = request or RebuildRequest()
-    password = body.password and chosen_password(body.password, context.world.ids.random_bytes)
+    password = chosen_password(body.password, context.world.ids.random_bytes) if body.password else None
     work = partial(
         reinstalls.rebuild,
         asker_of(context, caller),
@@ -498,7 +498,7 @@ async def rebuild_instance(
         ends_ssh_password=bool(body.ssh_keys or body.ssh_key_names) or "ssh_password" in body.model_fields_set,
         hostname=body.hostname,
     )
-    return await once(InstanceShape, _changing(instance, work, caller))
+    return await once(InstanceShape, _change_and_respond(instance, work, caller))
 
 
 @router.post("/{instance_id}/rebuild/cancel")
@@ -507,7 +507,7 @@ async def cancel_instance_rebuild(
 ) -> InstanceShape:
     """Ask the host to stop a rebuild. It has stopped when `rebuilding` is false and `rebuilds` has decreased."""
     work = partial(reinstalls.cancel_rebuild, asker_of(context, caller))
-    return await once(InstanceShape, _changing(instance, work, caller))
+    return await once(InstanceShape, _change_and_respond(instance, work, caller))
 
 
 @router.post("/{instance_id}/snapshots")
@@ -521,7 +521,7 @@ async def take_instance_snapshot(
     """Take a snapshot of all disks, without memory. It reserves their size on the host."""
     body = request or SnapshotRequest()
     work = partial(lifecycle.snapshot, asker_of(context, caller, over_quota=body.over_quota), name=body.name)
-    return await once(InstanceShape, _changing(instance, work, caller))
+    return await once(InstanceShape, _change_and_respond(instance, work, caller))
 
 
 @router.delete("/{instance_id}/snapshots/{name}")
@@ -533,7 +533,7 @@ async def remove_instance_snapshot(
 ) -> InstanceShape:
     """Remove a snapshot. Its disk space is free when the host has confirmed that."""
     work = partial(lifecycle.remove_snapshot, asker_of(context, caller), name=name)
-    return await context.database.retrying(_changing(instance, work, caller))
+    return await context.database.retrying(_change_and_respond(instance, work, caller))
 
 
 @router.post("/{instance_id}/revert")
@@ -546,7 +546,7 @@ async def revert_instance(
 ) -> InstanceShape:
     """Revert the disks to a snapshot, which is kept. A guest that runs is restarted."""
     work = partial(lifecycle.revert, asker_of(context, caller), name=request.snapshot)
-    return await once(InstanceShape, _changing(instance, work, caller))
+    return await once(InstanceShape, _change_and_respond(instance, work, caller))
 
 
 @router.post("/{instance_id}/revert/cancel")
@@ -555,7 +555,7 @@ async def cancel_instance_revert(
 ) -> InstanceShape:
     """Give up a revert that has failed. The disks are as they were, and the snapshot stays."""
     work = partial(lifecycle.cancel_revert, asker_of(context, caller))
-    return await once(InstanceShape, _changing(instance, work, caller))
+    return await once(InstanceShape, _change_and_respond(instance, work, caller))
 
 
 @router.post("/{instance_id}/password")
@@ -570,7 +570,7 @@ async def set_instance_password(
     requester = asker_of(context, caller)
     request = request or PasswordRequest()
     user = request.user or default_user(instance.entry)
-    if not needs_guest_agent(instance.entry, user):
+    if not needs_guest_agent(instance.entry, user):  # cloud-init sets it, from a hash in the spec
         work = partial(lifecycle.set_password, requester)
         return await _with_password(instance, work, context, caller, once, chosen=request.password)
     password = request.password or mixed_password(context.world.ids.random_bytes)
@@ -597,7 +597,8 @@ async def rescue_instance(
     once: Once,
 ) -> PasswordShape:
     """Boot another image with SSH keys and a new password, and its own disks behind it; or return."""
-    if request.off == (request.image is not None):
+    has_image = request.image is not None
+    if request.off == has_image:  # both, or neither
         raise refuse(Reason.BAD_REQUEST, "give either an image to boot, or `off` to return to the instance's own")
     work = partial(
         lifecycle.rescue,
@@ -607,7 +608,7 @@ async def rescue_instance(
         ssh_key_names=request.ssh_key_names,
     )
     if request.off:
-        return PasswordShape(**dict(await once(InstanceShape, _changing(instance, work, caller))))
+        return PasswordShape(**dict(await once(InstanceShape, _change_and_respond(instance, work, caller))))
     return await _with_password(instance, work, context, caller, once)
 
 
@@ -660,6 +661,7 @@ async def build_instance_shapes(queries: Queries, found: Sequence[Instance], cal
     ids = [instance.instance_id for instance in found]
     workflows = await instance_workflows.latest(queries, ids)
     backup_plan_members = await backup_plans.members(queries, ids)
+    # Staff also see where an instance differs from its version of the plan (`overrides`).
     versions = {
         (instance.entry.plan, instance.entry.plan_version)
         for instance in found
@@ -682,7 +684,8 @@ async def build_instance_shapes(queries: Queries, found: Sequence[Instance], cal
         login = logins.of_instance(spec, image_user=default_users.get(logins.booted_image(spec), ""))
         shape.login = LoginShape.model_validate(login, from_attributes=True)
         if instance.instance_id in shop_billed:
-            shape.shop_billed, shape.sold_licences = True, licences.list_sold(spec)
+            shape.sold_licences = licences.list_sold(spec)
+            shape.shop_billed = True
         if spec.plan and caller.is_staff:
             plan = plan_versions.get((spec.plan, spec.plan_version))
             own_settings = overrides.infer_overrides(spec, plan, backup_plan=member.plan if member else "")
@@ -931,7 +934,7 @@ def block_shape(block: messages.AddressBlock) -> BlockShape:
 def _snapshot_shape(snapshot: messages.InstanceSnapshot, spec: messages.InstanceSpec) -> SnapshotShape:
     if snapshot.deleted:
         state = "removing"
-    elif snapshot.taken_at_ms == spec.revert_to_ms:
+    elif snapshot.taken_at_ms == spec.revert_to_ms:  # a revert names its snapshot by this time
         state = "reverting"
     elif snapshot.taken:
         state = "taken"
@@ -1054,7 +1057,7 @@ def _returning_shape(
     return shaped
 
 
-def _changing(
+def _change_and_respond(
     instance: Instance, work: Callable[[Transaction, Instance], Awaitable[Instance]], caller: Principal
 ) -> Callable[[Transaction], Awaitable[InstanceShape]]:
     """Return the transaction of a route that changes an instance and answers with it."""
@@ -1066,7 +1069,7 @@ def _lifecycle_work(
 ) -> Callable[[Transaction], Awaitable[InstanceShape]]:
     given = {} if request is None else request.model_dump(exclude_none=True)
     requester = asker_of(context, caller, over_quota=given.pop("over_quota", False))
-    return _changing(instance, partial(lifecycle.change, requester, verb=verb, **given), caller)
+    return _change_and_respond(instance, partial(lifecycle.change, requester, verb=verb, **given), caller)
 
 
 async def _with_password(
@@ -1081,7 +1084,7 @@ async def _with_password(
     """Call `work` with the `shadow_hash` of a chosen or random root password, and add the password to the response."""
     random_bytes = context.world.ids.random_bytes
     password = new_password(random_bytes) if chosen is None else chosen_password(chosen, random_bytes)
-    work_with_hash = _changing(instance, partial(work, shadow_hash=password.shadow_hash), caller)
+    work_with_hash = _change_and_respond(instance, partial(work, shadow_hash=password.shadow_hash), caller)
     return await _reveal_password_once(work_with_hash, once, user=ROOT, password=password.text)
 
 
@@ -1089,19 +1092,21 @@ async def _reveal_password_once(
     work: Callable[[Transaction], Awaitable[InstanceShape]], once: Once, *, user: str, password: str
 ) -> PasswordShape:
     """Add the password only after the response has been stored, so that a repeated request does not get it."""
-    answers: list[InstanceShape] = []
+    built: InstanceShape | None = None
 
     async def work_and_remember(transaction: Transaction) -> InstanceShape:
-        answers.append(await work(transaction))
-        return answers[-1]
+        nonlocal built
+        built = await work(transaction)
+        return built
 
     answer = await once(InstanceShape, work_and_remember)
     # For a repeated request, `once` returns the stored response, which is not an object that `work` has just built.
-    is_first_request = bool(answers) and answers[-1] is answer
+    is_first_request = answer is built
     return PasswordShape(**dict(answer), user=user, password=password if is_first_request else None)
 
 
 async def _usage_shapes(queries: Queries, page: Sequence[DayOfUsage], *, now_ms: int) -> list[UsageShape]:
+    """Return each day's usage, with the sizes and the GPU model that the instance had reserved on that day."""
     starts_ms = [start_ms(row.day) for row in page]
     period = {"from_ms": min(starts_ms, default=0), "until_ms": max(starts_ms, default=0) + DAY_MS}
     history = await intervals.history(queries, {row.instance_id for row in page}, **period)

@@ -28,7 +28,7 @@ async def check_nodes(queries: Queries, caller: Principal, node_ids: Sequence[st
     """Refuse nodes outside the caller's scope. Unknown node ids get the same refusal."""
     if caller.labels is None:
         return
-    # Only a customer's token has an `owner`. All other tokens are staff tokens.
+    # A customer's token is one whose scope has the owner label. It may name no node at all.
     if caller.owner is not None:
         raise refuse_customer(caller)
     await node_scope.check(queries, node_ids, labels=requirements(caller), token_name=caller.name)
@@ -40,7 +40,8 @@ async def within(queries: Queries, caller: Principal, node_ids: Collection[str])
         return None
     if not node_ids:
         return set()
-    return set(node_ids) - set(await nodes.outside(queries, requirements(caller), node_ids=list(node_ids)))
+    outside = await nodes.outside(queries, requirements(caller), node_ids=list(node_ids))
+    return set(node_ids) - set(outside)
 
 
 async def check_batch(queries: Queries, caller: Principal, batch_id: str) -> None:
@@ -56,9 +57,9 @@ async def rollouts_within(
     if caller.labels is None:
         return list(found)
     scope = requirements(caller)
-    ids_in_scope = await rollouts.within(
-        queries, scope, [rollout.rollout_id for rollout in found if rollout.type not in ON_MACHINES]
-    )
+    # A rollout on physical machines is outside every scope.
+    ids_on_nodes = [rollout.rollout_id for rollout in found if rollout.type not in ON_MACHINES]
+    ids_in_scope = await rollouts.within(queries, scope, ids_on_nodes)
 
     def is_in_scope(rollout: rollouts.StoredRollout) -> bool:
         if rollout.follows is None:
@@ -88,11 +89,13 @@ async def check_rollout(queries: Queries, caller: Principal, rollout_id: str) ->
     if rollout is not None and rollout.type in ON_MACHINES:
         raise refuse(Reason.ACCESS_DENIED, f"the token of {caller.name} is limited to labels, and sees no machines")
     node_ids = await rollouts.subjects(queries, rollout_id=rollout_id)
-    # Retention deletes a rollout's nodes before the rollout.
+    # Retention deletes a rollout's nodes before the rollout. With no nodes left to check, any scope would pass.
     if rollout is not None and not node_ids and is_staff:
         raise refuse(Reason.ACCESS_DENIED, f"rollout {rollout_id} ended long ago, and is being deleted")
     # The id may still be a plain batch's: a run begun by an older CLI becomes a rollout only when it is resumed.
-    await check_nodes(queries, caller, node_ids or await commands.nodes_of_batch(queries, batch_id=rollout_id))
+    if not node_ids:
+        node_ids = await commands.nodes_of_batch(queries, batch_id=rollout_id)
+    await check_nodes(queries, caller, node_ids)
 
 
 async def check_command(queries: Queries, caller: Principal, command_id: str) -> None:

@@ -90,9 +90,9 @@ async def list_ledger(
         until = charges.month_after(from_day)
     if (scope := narrowed(caller, owner)) is None:  # the caller may not see that owner
         return Page(items=[], next=None)
-    # Both are (day, position). The page that is returned maps positions to lines.
+    # Lines are ordered by (day, position). Start after the cursor, but not before `from_day`.
     start = max(_parse_cursor(after), (from_day or date.min, 0))
-    page = await ledger.lines(
+    lines_by_position = await ledger.lines(
         context.database,
         owner=scope.owner,
         after=start,
@@ -100,11 +100,11 @@ async def list_ledger(
         page_size=limit,
         owner_prefix=scope.owner_prefix,
     )
-    if owner and not page:  # refuse a misspelled name, which would look like a customer who owes nothing
+    if owner and not lines_by_position:  # refuse a misspelled name, which would look like a customer who owes nothing
         await owners.check_known(context.database, owner)
     currency = (await ledger.state(context.database)).currency
-    cursor = next_cursor(list(page), limit, lambda position: f"{page[position].day}_{position}")
-    return Page(items=[_line_shape(line, currency) for line in page.values()], next=cursor)
+    cursor = next_cursor(list(lines_by_position), limit, lambda last: f"{lines_by_position[last].day}_{last}")
+    return Page(items=[_line_shape(line, currency) for line in lines_by_position.values()], next=cursor)
 
 
 @router.get("/costs")
@@ -117,7 +117,7 @@ async def get_costs(
     """Add up an owner's month, by default this one, with what is not booked yet."""
     if owner is None and caller.owner is None:
         raise refuse(Reason.BAD_REQUEST, "costs are added up for one customer: give --owner")
-    owner = owner_for(caller, owner)
+    owner = owner_for(caller, owner)  # a customer defaults to itself, and is refused any other name
     found = await days.costs(context.database, owner, month=None if month is None else _first_day(month))
     if not found.sums:
         await owners.check_known(context.database, owner)
@@ -239,6 +239,7 @@ def _sort_key(item: InvoiceItem) -> tuple[bool, str, str, int, str, int, bool]:
 
 
 def _item_fields(item: InvoiceItem, quantity: int, amount: int, *, currency: str) -> dict[str, Any]:
+    """Return the fields that a `LineShape` and a `CostShape` share, with exact decimals in place of millionths."""
     # `covered`: the fixed price of a shop's order already includes this item.
     # `service`: the reference of the order on whose invoice the item appears. A shop is an external billing system.
     invoiced = {"covered": item.covered, "service": item.service}

@@ -114,16 +114,11 @@ async def confirm_machines(
             why=request.why,
             dry_run=request.dry_run,
         )
-        return ConfirmAnswer(
-            machines=[
-                ConfirmedShape(
-                    **dict[str, Any](
-                        asdict(machine), tenant=machine.tenant or None, former_tenant=machine.former_tenant or None
-                    )
-                )
-                for machine in confirmed
-            ]
-        )
+        shapes = []
+        for machine in confirmed:
+            tenants = {"tenant": machine.tenant or None, "former_tenant": machine.former_tenant or None}
+            shapes.append(ConfirmedShape(**asdict(machine) | tenants))
+        return ConfirmAnswer(machines=shapes)
 
     return await once(ConfirmAnswer, work)
 
@@ -253,11 +248,15 @@ async def list_unknown_machines(
 def disk_shapes(machine: Machine, disks: Iterable[messages.Disk]) -> list[DiskShape]:
     """Return what the API shows of these disks of a machine."""
     present = disk_choice.physical((machine.hardware or messages.NodeInventory()).disks.disks)
-    serials = Counter(disk.serial.casefold() for disk in present)
+    serial_counts = Counter(disk.serial.casefold() for disk in present)
+
+    def id_of(disk: messages.Disk) -> str:
+        has_unique_serial = bool(disk.serial) and serial_counts[disk.serial.casefold()] <= 1
+        return disk.serial if has_unique_serial else (disk.wwn or disk.serial)
+
     return [
         DiskShape(
-            # The id is the serial, or the WWN if the serial is missing or not unique in this machine.
-            id=disk.wwn if disk.wwn and (not disk.serial or serials[disk.serial.casefold()] > 1) else disk.serial,
+            id=id_of(disk),
             **{name: getattr(disk, name) for name in DiskShape.model_fields.keys() - {"id"}},
         )
         for disk in disk_choice.physical(list(disks))
@@ -274,6 +273,7 @@ def _parse_list(text: str, columns: dict[str, str]) -> machine_list.MachineList:
 
 
 def _entries(request: AddRequest) -> list[Entry]:
+    """Return the machines to add, which the request gives either as objects or as the text of a supplier's list."""
     if (request.machines is None) == (request.text is None):
         raise refuse(Reason.BAD_REQUEST, "give `machines`, or the `text` of a list; one of the two")
     if request.machines is not None:
@@ -283,6 +283,7 @@ def _entries(request: AddRequest) -> list[Entry]:
         lines = [str(fault) for fault in listed.faults[:_FAULTS_MAX]]
         more = [f"and {len(listed.faults) - _FAULTS_MAX:,} more"] if len(listed.faults) > _FAULTS_MAX else []
         raise refuse(Reason.BAD_REQUEST, "\n".join(["nothing was added, because the list has faults:", *lines, *more]))
+    # An empty cell leaves its field at the default. `line` is only the row's line number, for messages.
     return [
         Entry(**{key: value for key, value in asdict(row).items() if value not in ("", None) and key != "line"})
         for row in listed.rows
@@ -295,7 +296,8 @@ async def _shapes(queries: Queries, found: Sequence[MachineSummary]) -> list[Mac
     # A machine has up to two nodes: its installed system, which has the machine's name, and its ramdisk.
     node_ids = names + [machine.ramdisk_id for machine in found]
     node_states = {node.node_id: node.state for node in await nodes.existing(queries, node_ids=node_ids)}
-    rented_since_ms = {name: rentals[0].since_ms for name, rentals in (await intervals.open_of(queries, names)).items()}
+    open_rentals = await intervals.open_of(queries, names)  # the billing intervals that have not ended
+    rented_since_ms = {name: rentals[0].since_ms for name, rentals in open_rentals.items()}
     shapes = []
     for machine in found:
         latest = workflows.get(machine.name)

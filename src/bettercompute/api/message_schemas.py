@@ -23,6 +23,7 @@ from bettercompute.text.quantities import parse_for_field
 
 __all__ = ["BY_KIND", "with_message_schemas"]
 
+# Our OpenAPI extension on a payload or result field. It maps each kind of command to a reference to its schema.
 BY_KIND: Final = "x-schema-by-kind"
 
 _Schema = dict[str, Any]
@@ -83,10 +84,12 @@ def _replace_mark(field: _Schema, user_payloads: Mapping[str, Descriptor]) -> No
     if GIVES in marked:
         marked.update(_reference(marked.pop(GIVES)))
         return
-    names = [marked.pop(TAKES)]
-    if names == [ANY_PAYLOAD]:
+    accepted = marked.pop(TAKES)
+    if accepted == ANY_PAYLOAD:
         names = sorted({payload.name for payload in user_payloads.values()})
         field[BY_KIND] = _by_kind(user_payloads)
+    else:
+        names = [accepted]
     # A request may use spellings that the message's schema lacks: null, `camelCase` names or `host.telemetry`. So an
     # untyped object stays one of the choices.
     untyped_object |= {"title": field["title"], "description": _OTHER_SPELLINGS}
@@ -111,6 +114,7 @@ def _describe_commands(
         }
         for kind, result in sorted(results.items())
     ]
+    # The rules apply to every command, because each has a `kind`.
     command["dependentSchemas"] = {"kind": {"allOf": rules}}
 
 
@@ -155,7 +159,8 @@ def _message_schema(message: Descriptor, *, is_in_requests: bool) -> _Schema:
         value = _value_schema(field, is_in_requests=is_in_requests)
         schema = {"type": "array", "items": value} if field.is_repeated else value
         properties[field.name] = {**schema, "description": comments[field.full_name]}
-    if message in map(_descriptor, _PACKED.values()):
+    is_packed_in_any = message in map(_descriptor, _PACKED.values())
+    if is_packed_in_any:  # protobuf's JSON names the type of an `Any` in an extra member
         url = f"type.googleapis.com/{message.full_name}"
         properties["@type"] = {"type": "string", "description": f"Always `{url}`. A request must have it too."}
     return {

@@ -73,10 +73,10 @@ async def move_instance(
     """Bring an instance to another host, live or with a restart. Its `workflow` shows how far that is."""
     body = _validated_move_request(request)
     destination = await _move_destination(context, caller, body)
-    # `entry.made`: the host has created the instance's disks, so there is something to copy.
-    needs_store = instance.entry.made and not (body.live or pool_moves.stays_in_pool(instance.entry, destination))
-    store_fault = await _store_fault(context) if needs_store and not skip_store_check else ""
     live_only = bool(body.live)
+    has_disks = instance.entry.made
+    needs_store = has_disks and not live_only and not pool_moves.stays_in_pool(instance.entry, destination)
+    store_fault = await _store_fault(context) if needs_store and not skip_store_check else ""
     if store_fault and not live_only:
         # The backup storage is unusable. If a live migration would work, migrate live without a cold fallback.
         live_only = (await _forecast(context, instance, destination, body)).is_live
@@ -86,9 +86,9 @@ async def move_instance(
             begin = partial(live_moves.begin, bits_per_second=body.bandwidth_bits_per_second)
         elif store_fault:  # raised inside `work`, so that a repeated request gets its first answer
             raise conflict(Code.BACKUP_STORAGE_UNUSABLE, store_fault)
-        elif body.live is None:
+        elif body.live is None:  # live if possible, otherwise cold
             begin = partial(live_moves.begin_either, drop_snapshots=body.drop_snapshots)
-        else:
+        else:  # cold
             begin = partial(moves.begin, drop_snapshots=body.drop_snapshots)
         workflow = await begin(context, transaction, instance, destination, asked_by=caller.name)
         shape = await _reread_instance_shape(transaction, instance, caller)
@@ -188,7 +188,7 @@ async def drain_host(
         # Only the fallback to cold migration needs the backup storage, so drain without that fallback.
         live = True
         store_fault = ""
-    elif store_fault:
+    elif store_fault:  # a dry run shows that every instance stays, and a real request is refused below
         shape = _with_no_migrations(shape, store_fault)
     if request.dry_run:
         return shape
@@ -250,6 +250,7 @@ async def _drain_shape(
     # Count before and after, so that a migration that ends meanwhile does not make the host look empty.
     was_moving = await stored_drains.count_moves(database, node_id) > 0
     drain = await stored_drains.get(database, node_id)
+    # The forecast of a new drain ignores the terms of one that is already stored.
     begun_drain = None if since_ms is None else drain
     if forecast:
         found = await drains.forecast(
@@ -265,7 +266,7 @@ async def _drain_shape(
         )
     else:
         found = await drains.progress(database, node_id, drain)
-    leaving = [_leaving_shape(departure, Destination()) for departure in found]
+    instance_shapes = [_leaving_shape(leaving, Destination()) for leaving in found]
     booked = await bookings.search(database, bookings.Filter(node_id=node_id), page_size=_BOOKINGS_MAX)
     # Whether the drain may begin its next migration, must wait, or is cancelled.
     verdict = await drains.ask(database, node_id, begun_drain)
@@ -274,8 +275,8 @@ async def _drain_shape(
         draining=drain is not None and not isinstance(verdict, Cancel),
         waits_for=verdict.message if isinstance(verdict, Wait) else "",
         moving=was_moving or await stored_drains.count_moves(database, node_id) > 0,
-        disk_bytes=sum(departure.disk_bytes for departure in leaving if departure.node_id is not None),
-        instances=leaving,
+        disk_bytes=sum(leaving.disk_bytes for leaving in instance_shapes if leaving.node_id is not None),
+        instances=instance_shapes,
         bookings=[
             StayingBookingShape(
                 booking_id=booking.booking_id,
@@ -306,6 +307,7 @@ def _validated_move_request(request: MoveRequest | None) -> MoveRequest:
 
 
 async def _forecast(context: ApiContext, instance: Instance, destination: Destination, request: MoveRequest) -> Leaving:
+    """Return where one instance would migrate, and whether live, or the `reason` why it would stay."""
     running_workflow = await instance_workflows.running(context.database, instance.instance_id)
     reason = "" if running_workflow is None else workflows.busy(instance, running_workflow).message
     # Check this here, because `drains.foresee` would plan a cold migration for a stopped instance.
@@ -345,7 +347,8 @@ def _may_use_backup_storage(leaving: LeavingShape, *, live_only: bool) -> bool:
 
 
 def _needs_restart(leaving: LeavingShape) -> bool:
-    return leaving.node_id is not None and not leaving.live and leaving.state not in (State.STOPPED, State.OFF)
+    migrates_cold = leaving.node_id is not None and not leaving.live
+    return migrates_cold and leaving.state not in (State.STOPPED, State.OFF)
 
 
 def _with_no_migrations(shape: DrainShape, reason: str) -> DrainShape:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 from fastapi import APIRouter, Path, Query
 from pydantic import Field
@@ -38,6 +38,12 @@ _COUNT_MAX = 2**53 - 1
 _Name = Annotated[Id, Path(description="The name that the network was added with.")]
 
 router = APIRouter(prefix="/v1/networks", tags=["networks"])
+
+
+class _AddressCounts(NamedTuple):
+    total: int
+    used: int
+    blocked: int  # unused, but null-routed
 
 
 class NetworkRequest(Body):
@@ -163,6 +169,7 @@ async def change_network(
     changed = await once(NetworkShape, work)
     if request.old_gateways is None:
         return changed
+    # Old gateways also change for existing instances. The response lists those that could not be updated.
     not_updated = await old_gateways.apply_to_instances(asker_of(context, caller), name)
     return changed.model_copy(update={"not_updated": not_updated})
 
@@ -193,17 +200,15 @@ async def _shapes(queries: Queries, page: Sequence[Network]) -> list[NetworkShap
     blocked = dict(zip(ranges, await stored_networks.count_blocked_leases(queries, ranges), strict=True))
     shapes = []
     for network in page:
-        # (total, used, blocked) for each IP version, where blocked means unused but null-routed. An instance needs an
-        # address of each version, so the smaller pool is the one to show.
-        counts = [
-            (
-                sum(ip_range.count for ip_range in family),
-                sum(used[ip_range] for ip_range in family),
-                sum(blocked[ip_range] for ip_range in family),
+        # A family is the ranges of one IP version. An instance needs an address of each, so show the smaller family.
+        smallest = min(
+            _AddressCounts(
+                total=sum(ip_range.count for ip_range in family),
+                used=sum(used[ip_range] for ip_range in family),
+                blocked=sum(blocked[ip_range] for ip_range in family),
             )
             for family in network.families
-        ]
-        total, in_use, blocked_count = min(counts)
+        )
         shapes.append(
             NetworkShape(
                 name=network.name,
@@ -212,9 +217,9 @@ async def _shapes(queries: Queries, page: Sequence[Network]) -> list[NetworkShap
                 public_ipv6=network.public_ipv6,
                 selector=network.selector,
                 nameservers=list(network.nameservers),
-                addresses_total=min(total, _COUNT_MAX),
-                addresses_used=in_use,
-                addresses_blocked=blocked_count,
+                addresses_total=min(smallest.total, _COUNT_MAX),
+                addresses_used=smallest.used,
+                addresses_blocked=smallest.blocked,
                 reverse_dns=network.reverse_dns,
                 old_gateways=list(map(addresses.gateway_text, network.old_gateways)),
                 reserved=list(map(str, network.reserved)),

@@ -104,22 +104,22 @@ async def _find_progress(queries: Queries, caller: Principal, operation_id: str)
         kind, time_ms, wanted, subject = derived.groups()
         match kind:
             case "spec":
-                return await _of_spec(queries, caller, subject, requested_at_ms=int(time_ms), wanted=wanted)
+                return await _spec_progress(queries, caller, subject, requested_at_ms=int(time_ms), wanted=wanted)
             case "password":
-                return await _of_password(queries, caller, subject, command_id=wanted)
+                return await _password_progress(queries, caller, subject, command_id=wanted)
             case "suspension":
-                return await _of_suspension(queries, caller, subject, since_ms=int(time_ms), wanted=wanted)
-            case _:
-                return await _of_verification(queries, caller, subject, last_verified_ms=int(time_ms))
+                return await _suspension_progress(queries, caller, subject, since_ms=int(time_ms), wanted=wanted)
+            case _:  # "verification"
+                return await _verification_progress(queries, caller, subject, last_verified_ms=int(time_ms))
     workflow = await instance_workflows.get(queries, operation_id)
     if workflow is None:
         return None
     if workflow.instance_id:
-        return await _of_workflow(queries, caller, workflow)
-    return await _of_address(queries, caller, workflow)
+        return await _workflow_progress(queries, caller, workflow)
+    return await _address_progress(queries, caller, workflow)
 
 
-async def _of_spec(
+async def _spec_progress(
     queries: Queries, caller: Principal, instance_id: str, requested_at_ms: int, wanted: str
 ) -> _Progress | None:
     """Return the progress of a change to an instance's spec.
@@ -139,7 +139,8 @@ async def _of_spec(
         return _Progress(subject, "succeeded", shape.reason, shape.message)
     if _has_failed(instance):
         return _Progress(subject, "failed", shape.reason or instance.state, shape.message)
-    if instance.state is State.RUNNING and instance.reason in (ISO_FAILED, ISO_HASH):
+    runs_without_its_iso = instance.state is State.RUNNING and instance.reason in (ISO_FAILED, ISO_HASH)
+    if runs_without_its_iso:
         return _Progress(subject, "failed", shape.reason, shape.message)
     if not _awaits_host(instance):
         return _Progress(subject, "succeeded", shape.reason, shape.message)
@@ -170,9 +171,12 @@ def _is_preparing_import(instance: Instance) -> bool:
     return instance.state is State.IMPORTING and not imports.is_ready(instance.entry, reported=instance.reported)
 
 
-async def _of_password(queries: Queries, caller: Principal, instance_id: str, command_id: str) -> _Progress | None:
+async def _password_progress(
+    queries: Queries, caller: Principal, instance_id: str, command_id: str
+) -> _Progress | None:
     instance = await lookup.find(queries, instance_id, scope_of(caller))
     command = await commands.get(queries, command_id=command_id)
+    # The caller supplies the id, so it could name any command, such as one for another customer's instance.
     if command is None or (command.kind, command.payload.get("instance_id")) != (PASSWORD_KIND, instance.instance_id):
         return None
     outcome = passwords.outcome(command, for_customer=caller.owner is not None)
@@ -180,13 +184,13 @@ async def _of_password(queries: Queries, caller: Principal, instance_id: str, co
     return found if may_see_history_at(caller, instance, command.created_at_ms) else None
 
 
-async def _of_workflow(queries: Queries, caller: Principal, workflow: Workflow) -> _Progress | None:
+async def _workflow_progress(queries: Queries, caller: Principal, workflow: Workflow) -> _Progress | None:
     instance = await lookup.find(queries, workflow.instance_id, scope_of(caller))
     found = _Progress(workflow.subject, workflow.state, workflow.reason, workflow_shape(workflow, caller).message)
     return found if may_see_history_at(caller, instance, workflow.started_at_ms) else None
 
 
-async def _of_address(queries: Queries, caller: Principal, workflow: Workflow) -> _Progress | None:
+async def _address_progress(queries: Queries, caller: Principal, workflow: Workflow) -> _Progress | None:
     """Return the progress of a change to a floating address.
 
     The workflow ends when it has written the specs. The operation also waits for the hosts to confirm the specs.
@@ -217,7 +221,7 @@ async def _of_address(queries: Queries, caller: Principal, workflow: Workflow) -
     return _Progress(subject, "succeeded" if is_settled else "running", "", address.message)
 
 
-async def _of_suspension(
+async def _suspension_progress(
     queries: Queries, caller: Principal, name: str, since_ms: int, wanted: str
 ) -> _Progress | None:
     """Return the progress of a suspension or a resumption, which has put the customer in the state `wanted`."""
@@ -236,7 +240,9 @@ async def _of_suspension(
     return _Progress(subject, "running" if customer.unsettled else "succeeded")
 
 
-async def _of_verification(queries: Queries, caller: Principal, name: str, last_verified_ms: int) -> _Progress | None:
+async def _verification_progress(
+    queries: Queries, caller: Principal, name: str, last_verified_ms: int
+) -> _Progress | None:
     """Return the progress of a backup's verification. `last_verified_ms` is the last success before the request."""
     await images.find(queries, name, scope_of(caller))  # refuses a backup that the caller may not see
     if (backup := (await backups.of_images(queries, [name])).get(name)) is None:

@@ -127,7 +127,8 @@ async def change_private_network(
 
     async def work(transaction: Transaction) -> PrivateNetworkShape:
         network = await private_networks.find(transaction, name, owner=owner)
-        if changes_subnets := bool(request.add_range or request.remove_range):
+        changes_subnets = bool(request.add_range or request.remove_range)
+        if changes_subnets:
             # The members' specs change below, and the locks for that must be taken before the network's lock.
             await subnet_routes.lock_hosts(transaction, network)
         if request.range is not None:  # an empty text removes all subnets

@@ -96,9 +96,9 @@ def install(app: FastAPI) -> None:
 
     async def on_own_error(request: Request, error: Exception) -> JSONResponse:
         assert isinstance(error, BetterComputeError)
-        attempts = getattr(request.app.state, "refused_attempts", None)
-        if attempts is not None and error.status == Status.PERMISSION_DENIED:
-            await attempts.record(request, error)
+        refused_attempts = getattr(request.app.state, "refused_attempts", None)
+        if refused_attempts is not None and error.status == Status.PERMISSION_DENIED:
+            await refused_attempts.record(request, error)  # in the audit log
         caller = getattr(request.state, "principal", None)
         if caller is not None and not caller.is_staff:
             if isinstance(error, Unavailable):
@@ -115,6 +115,7 @@ def install(app: FastAPI) -> None:
         assert isinstance(error, RequestValidationError)
         errors = error.errors()
         status = HTTPStatus.UNPROCESSABLE_ENTITY if validation_errors.in_body(errors) else HTTPStatus.BAD_REQUEST
+        # The route's model lets the message list the fields that exist.
         body_model = self_service.body_of(request.scope.get("route"))
         fields = [field.alias or name for name, field in body_model.model_fields.items()] if body_model else []
         detail = validation_errors.sentences(errors, fields=fields, body=body_model)
@@ -135,10 +136,11 @@ def install(app: FastAPI) -> None:
             return problem(error.status_code, detail, reason="http", headers={"allow": allowed})
         if error.status_code == HTTPStatus.NOT_FOUND:
             detail = f"there is no {route}: /openapi.json lists all routes"
-            if (path := request.url.path.rstrip("/")) != request.url.path and _allowed_methods(request, path):
+            without_slash = request.url.path.rstrip("/")
+            if request.url.path.endswith("/") and _allowed_methods(request, without_slash):
                 # For clients that do not follow redirects, the body says what is wrong.
                 detail = f"there is no {route}: leave out the slash at its end"
-                location = {"location": str(request.url.replace(path=path))}
+                location = {"location": str(request.url.replace(path=without_slash))}
                 return problem(HTTPStatus.TEMPORARY_REDIRECT, detail, reason="http", headers=location)
         headers = dict(error.headers) if error.headers else None
         reason = _REASONS.get(HTTPStatus(error.status_code), "http")

@@ -127,9 +127,10 @@ async def quote_volume(
     """Return what a volume that outlives instances would cost."""
     database = context.database
     former_bytes = 0
-    if name is not None:
+    if name is not None:  # an existing volume is to grow
         volume = await standalone.find(database, name, owner=caller.owner)
-        pool, former_bytes = volume.pool, volume.size_bytes
+        pool = volume.pool
+        former_bytes = volume.size_bytes
     elif instance_id is not None:
         pool = (await lookup.find(database, instance_id, scope_of(caller))).entry.pool.name
     else:
@@ -164,8 +165,9 @@ async def quote_instance(
         backups=backups,
     )
     # A customer without self-service sees only the cost of licences, the one charge that it can cause itself.
-    is_complete = caller.owner is None or caller.self_service
-    if not is_complete and (plan is not None or settings != Settings() or publish or unpublish or snapshot):
+    sees_all_charges = caller.owner is None or caller.self_service
+    needs_self_service = plan is not None or settings != Settings() or publish or unpublish or snapshot
+    if needs_self_service and not sees_all_charges:
         raise rights.provider_only_error(["a plan, volumes, ports, backups or a snapshot"])
     change = Change(
         plan=plan,
@@ -180,13 +182,13 @@ async def quote_instance(
         restore_volumes=restore_volumes,
     )
     quote = await quotes.of_change(asker_of(context, caller), context.database, instance, change)
-    if not is_complete:
+    if not sees_all_charges:
         quote = quotes.licences_only(quote)
     # A shop bills this instance at its own price, so hide from the customer what the shop's order covers.
     if caller.owner is not None and await shop_orders.is_billed(context.database, instance.entry):
         quote = quotes.exclude_covered_by_order(quote, instance.entry)
-        is_complete = False
-    shape = await _shape(context.database, quote, complete=is_complete)
+        sees_all_charges = False
+    shape = await _shape(context.database, quote, complete=sees_all_charges)
     grows_without_restart = await lifecycle.grows_without_restart(context.database, instance, settings.grow_volumes)
     return shape.model_copy(update={"grows_without_restart": grows_without_restart})
 
@@ -245,7 +247,8 @@ def _parse_new_size(text: str) -> tuple[str, int]:
 
 
 async def _shape(queries: Queries, quote: Quote, *, complete: bool = True) -> QuoteShape:
-    hourly, monthly = sum(line.hourly for line in quote.lines), sum(line.monthly for line in quote.lines)
+    hourly = sum(line.hourly for line in quote.lines)
+    monthly = sum(line.monthly for line in quote.lines)
     return QuoteShape(
         currency=(await ledger.state(queries)).currency,
         month=f"{quote.month:%Y-%m}",
@@ -287,7 +290,7 @@ def _line_shape(line: QuotedLine) -> QuoteLineShape:
 
 async def _booking_shape(queries: Queries, quote: BookingQuote) -> BookingQuoteShape:
     amount = sum(line.amount for line in quote.lines)
-    # A booking that was made without a price follows the price list, and may have had several prices.
+    # A booking that was made without a price follows the price list, and may have had several. Show the latest.
     price = quote.lines[-1].charge.price if quote.lines else None
     return BookingQuoteShape(
         currency=(await ledger.state(queries)).currency,

@@ -87,7 +87,7 @@ async def _document_and_page(app: FastAPI) -> tuple[bytes, bytes]:
     if not hasattr(app.state, "reference"):
         app.state.reference = asyncio.get_running_loop().run_in_executor(None, build)
     building: asyncio.Future[tuple[bytes, bytes]] = app.state.reference
-    return await asyncio.shield(building)
+    return await asyncio.shield(building)  # a request that is cancelled must not cancel the build for all later ones
 
 
 def render(document: _Json) -> str:
@@ -115,6 +115,7 @@ def render(document: _Json) -> str:
 
 
 def _chapter(operations: Mapping[str, _Json], schemas: _Json) -> Iterator[str]:
+    """Yield the HTML for one tag: links to its routes, and then a section for each."""
     yield "<br>".join(f"<code>{_link(endpoint['operationId'], route)}</code>" for route, endpoint in operations.items())
     for route, operation in operations.items():
         yield _section(operation["operationId"], route, _operation(operation, schemas))
@@ -137,7 +138,9 @@ def _operation(operation: _Json, schemas: _Json) -> Iterator[str]:
 
 
 def _schema(name: str, schema: _Json) -> str:
+    # A schema without fields, such as an enum, shows its type instead of a table.
     parts = [_prose(schema), _table("", _fields(schema)) or f"<p>{_type(schema)}</p>"]
+    # Two OpenAPI extensions of ours list the schema of a command's field by kind, and of an event's payload by type.
     for field, field_schema in schema.get("properties", {}).items():
         by_kind = field_schema.get("x-schema-by-kind", {}).items()
         parts.append(_table(f"{field}, by kind", (_choice(kind, {"$ref": target}) for kind, target in by_kind)))
@@ -157,7 +160,7 @@ def _fields(schema: _Json) -> list[str]:
 
 
 def _parameter(parameter: _Json) -> str:
-    schema = parameter["schema"] | parameter
+    schema = parameter["schema"] | parameter  # the description may stand on either
     if "anyOf" in schema:  # null stands for a parameter that is left out
         schema["anyOf"] = [alternative for alternative in schema["anyOf"] if alternative != {"type": "null"}]
     return _field(parameter["name"], schema, required=parameter["required"])
@@ -167,15 +170,20 @@ def _field(name: str, schema: _Json, *, required: bool) -> str:
     # An optional field has its limits inside `anyOf`, and its default beside that.
     facts = {key: value for part in (*schema.get("anyOf", ()), schema) for key, value in part.items()}
     notes = [
-        form.format(json.dumps(int(value) if isinstance(value, float) and value.is_integer() else value))  # 1, not 1.0
-        for key, form in _LIMITS.items()
+        template.format(_json_text(value))
+        for key, template in _LIMITS.items()
         if (value := facts.get(key)) is not None and value not in _ANY_INTEGER
     ]
     label = f"<code>{html.escape(name)}</code>" + ("" if required else " <small>optional</small>")
     return _row(label, _type(schema), f"{_prose(schema)}<small>{html.escape(', '.join(notes))}</small>")
 
 
+def _json_text(value: object) -> str:
+    return json.dumps(int(value) if isinstance(value, float) and value.is_integer() else value)  # 1, not 1.0
+
+
 def _content(message: _Json) -> str:
+    """Return the types that a request body or a response may have, one line for each media type."""
     return "<br>".join(
         _type(content.get("schema", {})) if media_type.endswith("json") else html.escape(media_type)
         for media_type, content in message.get("content", {}).items()

@@ -87,11 +87,8 @@ class RepeatedRequestsMiddleware:
             return
 
         async def send_and_mark_replay(message: Message) -> None:
-            if (
-                message["type"] == "http.response.start"
-                and message["status"] < HTTPStatus.BAD_REQUEST
-                and claims.replayed
-            ):
+            starts_success = message["type"] == "http.response.start" and message["status"] < HTTPStatus.BAD_REQUEST
+            if starts_success and claims.replayed:  # `claims` is bound below, before anything is sent
                 MutableHeaders(scope=message)[REPLAYED_HEADER] = "true"
             await send(message)
 
@@ -124,10 +121,11 @@ class _KeyedRequest:
         # The body is hashed as it passes, because a release is too large to be read ahead of its route.
         self._body_sha256 = hashlib.sha256()
         self._body_is_read = False
-        self._claimed_by: str | None = None
+        self._claimed_by: str | None = None  # the caller's name, once this request has turned out to be the first
         self._held_messages: list[Message] = []
 
     async def claim(self, request: Request) -> None:
+        """Return if the route is to run. For a repetition, wait for the first response and raise it as `_Replay`."""
         if self._why_ignored:
             return
         if not 0 < len(self._key.encode()) <= KEY_BYTES_MAX or not self._key.isprintable():
@@ -139,7 +137,7 @@ class _KeyedRequest:
 
         async def claim_or_read(transaction: Transaction) -> Mapping[str, Any] | None:
             stored = await idempotency.claim(transaction, principal=principal, key=digest.hex(), request_sha256=digest)
-            if stored is None:
+            if stored is None:  # `complete` only stores a record: here the one that makes repetitions wait
                 await idempotency.complete(
                     transaction, principal=principal, key=digest.hex(), response={"running": True}
                 )

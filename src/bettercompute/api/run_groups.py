@@ -52,6 +52,7 @@ CACHED_RUNS_MAX: Final = 8
 CACHED_DIGESTS_MAX: Final = 200_000
 
 _BY_URGENCY: Final = ("failed", "running", "waiting", "cancelled", "skipped", "succeeded")
+# The group's state for the states of a command that have another name there.
 _STATE_BY_COMMAND_STATE: Final = {
     "pending": "waiting",
     "dispatched": "running",
@@ -142,14 +143,15 @@ class ResultDigests:
         """Return the digests by command id. Results beyond `HASHED_BYTES_MAX` of new bytes wait for a later call."""
         known = self._by_run.setdefault(batch_id, {})
         self._by_run.move_to_end(batch_id)
+        # Evict the least recently read runs. This run's digests do not count, so it is never evicted itself.
         while (
             len(self._by_run) > CACHED_RUNS_MAX
             or sum(map(len, self._by_run.values())) - len(known) > CACHED_DIGESTS_MAX
         ):
             self._by_run.popitem(last=False)
         new = [result for result in results if result.command_id not in known]
-        totals = accumulate(result.result_bytes for result in new)
-        to_hash = [result.command_id for result, total in zip(new, totals, strict=True) if total <= HASHED_BYTES_MAX]
+        with_running_bytes = zip(new, accumulate(result.result_bytes for result in new), strict=True)
+        to_hash = [result.command_id for result, bytes_so_far in with_running_bytes if bytes_so_far <= HASHED_BYTES_MAX]
         if to_hash:
             known |= await run_groups.result_digests(queries, command_ids=to_hash)
         return known
@@ -270,7 +272,8 @@ async def _by_output(
     for result in results:
         if (digest := digests.get(result.command_id)) is None:
             continue
-        if (key := (result.state, digest)) not in groups:
+        key = (result.state, digest)
+        if key not in groups:
             state = CommandState(result.state).name.lower()
             name = f"output-{result.state}-{digest[:8].hex()}"
             groups[key] = _Group(_STATE_BY_COMMAND_STATE.get(state, state), [], name, command_id=result.command_id)

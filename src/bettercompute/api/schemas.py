@@ -131,7 +131,7 @@ def _restriction_fields(node: Node, *, now_ms: int) -> dict[str, Any]:
     fields: dict[str, Any] = {"lock": None, "revoked": None, "quarantined": None}
     if node.locked_by is not None:
         stored = Lock(by=node.locked_by, reason=node.lock_reason or "", until_ms=node.locked_until_ms)
-        lock = node_locks.in_force(stored, now_ms=now_ms)
+        lock = node_locks.in_force(stored, now_ms=now_ms)  # None: it has expired
         if lock is not None:
             fields["lock"] = LockShape(
                 by=lock.by, reason=lock.reason, since=rfc3339(node.locked_at_ms), until=rfc3339(lock.until_ms)
@@ -271,11 +271,12 @@ def output_shapes(pieces: Sequence[OutputPiece], *, from_offset: int) -> list[Ou
     Output is missing if it exceeded the node's or the control plane's limit, or was written while the node was offline.
     """
     shapes = []
+    expected_offset = from_offset
     for chunk in pieces:
-        missing = max(chunk.dropped_bytes, chunk.output_offset - from_offset)
+        gap_bytes = max(chunk.dropped_bytes, chunk.output_offset - expected_offset)
         data = base64.b64encode(chunk.data).decode()
-        shapes.append(OutputShape(offset=chunk.output_offset, data_base64=data, dropped_bytes=missing))
-        from_offset = next_offset((chunk,), from_offset=from_offset)
+        shapes.append(OutputShape(offset=chunk.output_offset, data_base64=data, dropped_bytes=gap_bytes))
+        expected_offset = next_offset((chunk,), from_offset=expected_offset)
     return shapes
 
 

@@ -39,8 +39,8 @@ class Grant:
 
 
 _ONE_INSTANCE: Final = "/v1/instances/{instance_id}"
-_TERMS: Final = "shop_billed included_snapshots included_backups traffic_reset_day extra_traffic_bytes"
-_ACCOUNT: Final = "spending_limit suspend_at_limit shop_client"
+_ORDER_FIELDS: Final = "shop_billed included_snapshots included_backups traffic_reset_day extra_traffic_bytes"
+_ACCOUNT_FIELDS: Final = "spending_limit suspend_at_limit shop_client"
 ROUTES: Final[Mapping[tuple[str, str], Grant]] = {
     ("GET", "/v1/me"): Grant(),
     ("GET", "/v1/plans"): Grant(parameters="after limit"),
@@ -49,9 +49,9 @@ ROUTES: Final[Mapping[tuple[str, str], Grant]] = {
     ("GET", "/v1/locations"): Grant(parameters="after limit"),
     ("GET", "/v1/images"): Grant(parameters="after limit"),
     ("GET", "/v1/customers"): Grant(parameters="after limit"),
-    ("POST", "/v1/customers"): Grant(fields=f"name reference plans quotas title {_ACCOUNT}", customer_in="name"),
+    ("POST", "/v1/customers"): Grant(fields=f"name reference plans quotas title {_ACCOUNT_FIELDS}", customer_in="name"),
     ("GET", "/v1/customers/{name}"): Grant(customer_in="name"),
-    ("PATCH", "/v1/customers/{name}"): Grant(fields=f"plans quotas title {_ACCOUNT}", customer_in="name"),
+    ("PATCH", "/v1/customers/{name}"): Grant(fields=f"plans quotas title {_ACCOUNT_FIELDS}", customer_in="name"),
     ("POST", "/v1/customers/{name}/links"): Grant(fields="role self_service ttl_ms person", customer_in="name"),
     # A shop may suspend, resume or terminate a customer only if it has sold that whole account as one order.
     # `accounts.suspend` checks this.
@@ -63,13 +63,13 @@ ROUTES: Final[Mapping[tuple[str, str], Grant]] = {
     ("GET", "/v1/instances"): Grant(parameters="after limit owner name reference state all", needs_all_orders=True),
     ("POST", "/v1/instances"): Grant(
         fields="name owner reference plan image hostname password ssh_password ssh_keys user_data site backups "
-        f"extra_addresses extra_disk_bytes title {_TERMS}",
+        f"extra_addresses extra_disk_bytes title {_ORDER_FIELDS}",
         customer_in="owner",
         needs_all_orders=True,
     ),
     ("GET", _ONE_INSTANCE): Grant(needs_all_orders=True),
     ("PATCH", _ONE_INSTANCE): Grant(
-        fields=f"{_TERMS} ordered_image plan backups restart restart_if_needed suspended start",
+        fields=f"{_ORDER_FIELDS} ordered_image plan backups restart restart_if_needed suspended start",
         parameters="why",
         needs_all_orders=True,
     ),
@@ -119,7 +119,8 @@ async def check_shop_request(request: HTTPConnection, *, customer_prefix: str) -
             raise refuse_customer(customer_in_body, customer_prefix)
     # Without a plan, an instance would have no price and could go to any host.
     creates_instance = grant.customer_in == "owner"  # no other route names its customer in that field
-    if given.get("plan") in {"", NO_PLAN} or (creates_instance and "plan" not in given):
+    clears_plan = given.get("plan") in {"", NO_PLAN}
+    if clears_plan or (creates_instance and "plan" not in given):
         raise refuse(Reason.ACCESS_DENIED, "a shop's token sells only instances that have a plan", fix="name one")
     if grant.needs_all_orders:
         await recovery.check_orders(request.app.state.context.database)

@@ -52,7 +52,8 @@ def read_parts(given: Mapping[str, Any]) -> dict[str, messages.NodeSpec | None]:
             others = ", ".join(part for part in PARTS if part.startswith(f"{section}."))
             fix = f"set all of {section}" + (f", or one of {others}" if others else "")
             raise _invalid_spec(f"{shown(name)} cannot be set alone: {fix}")
-        parts[name] = None if value is None else read_section(section, {unit: value} if dot else value)
+        section_value = {unit: value} if dot else value
+        parts[name] = None if value is None else read_section(section, section_value)
     return parts
 
 
@@ -78,8 +79,7 @@ def read_section(name: str, value: object) -> messages.NodeSpec:
     try:
         ParseDict(dict(value), getattr(spec, name))
     except _PARSE_ERRORS as error:
-        # `ascii(...)[1:-1]` escapes unprintable characters, without the quotes that `ascii` adds.
-        raise _invalid_spec(f"{name} cannot be read: {ascii(str(error)[:200])[1:-1]}") from None
+        raise _invalid_spec(f"{name} cannot be read: {_escaped(str(error)[:200])}") from None
     if name == "daemon":
         spec.daemon.log_level = spec.daemon.log_level.strip().lower()
     # The types are valid by now. `faults` finds the values that are out of bounds.
@@ -101,6 +101,10 @@ def _invalid_spec(why: str) -> Refused:
     return refuse(Reason.BAD_REQUEST, f"spec: {why}")
 
 
+def _escaped(text: str) -> str:
+    return ascii(text)[1:-1]  # without the quotes that `ascii` adds
+
+
 def _check_fields(descriptor: Descriptor, value: Mapping[str, Any], *, path: str) -> None:
     """Check recursively, and raise at the first unknown name or value of the wrong type."""
     # The section `site` is an `Any`, which must hold a `SiteSpec`.
@@ -112,7 +116,7 @@ def _check_fields(descriptor: Descriptor, value: Mapping[str, Any], *, path: str
         return
     for name, item in value.items():
         field = descriptor.fields_by_name.get(name)
-        field_path = f"{path}.{ascii(name[:40])[1:-1]}"
+        field_path = f"{path}.{_escaped(name[:40])}"
         if field is None:
             raise _invalid_spec(
                 f"{field_path}: there is no such field; the fields of {path} are: "
@@ -141,5 +145,6 @@ def _check_value(field: FieldDescriptor, value: object, *, path: str) -> None:
     try:
         ParseDict({field.name: [value] if field.is_repeated else value}, scratch_message)
     except _PARSE_ERRORS:
+        # For a repeated field, `value` is one entry, so describe only that.
         expected = describe_accepted_values(field).removeprefix("a list, each entry ")
         raise _invalid_spec(f"{path} is {shown(value)}: it takes {expected}") from None

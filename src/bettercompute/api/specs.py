@@ -275,11 +275,11 @@ async def _edit_spec(
     parts: list[str],
     caller: Principal,
 ) -> SetAnswer:
+    """Publish what `edit` makes of the current spec. `parts` names the sections and units that the request sets."""
     newest = await specs.newest(context.database, node_id=node_id)
     if newest is not None:
         current = messages.DesiredStateBody.FromString(newest.body).full
-        # Settings of the `host` section that refer to secrets need extra rights. `held` is that section before the
-        # change.
+        # Changing settings of the `host` section that refer to secrets needs extra rights.
         check_unit_rights(edit(current).host, held=current.host, caller=caller, backup_store=context.backup_store)
     # `decide` publishes the edited spec as a new generation, and reports whether approvers must sign the change.
     decision = await decide(
@@ -312,8 +312,8 @@ async def _newest(context: ApiContext, node_id: str) -> NewestSpec:
 
 
 async def _hosted_sections(context: ApiContext, newest: NewestSpec) -> list[str]:
-    # `specs.hosts` returns the node if it is enabled for instances or still has some.
-    hosted = list(HOSTED_SECTIONS) if await specs.hosts(context.database, node_ids=[newest.node_id]) else []
+    is_host = bool(await specs.hosts(context.database, node_ids=[newest.node_id]))  # enabled, or still has instances
+    hosted = list(HOSTED_SECTIONS) if is_host else []
     has_site_section = messages.DesiredStateBody.FromString(newest.body).full.HasField("site")
     return [*hosted, "site"] if has_site_section else hosted
 
@@ -348,9 +348,9 @@ def _state(newest: NewestSpec, report: messages.StatusReport) -> str:
     # The state refers to the last generation that a caller has set. Later ones only carry the control plane's changes
     # to instances.
     target_generation = newest.set_generation or generations.generation
-    # `overtaken_by` returns the node's generation if it is ahead of the database's, as after a restore. The spec is
-    # then republished with a higher one.
-    if generations.observed_generation < target_generation or overtaken_by(generations) is not None:
+    # After a restore, a node may have a higher generation than the database. The spec is then republished above it.
+    is_node_ahead = overtaken_by(generations) is not None
+    if generations.observed_generation < target_generation or is_node_ahead:
         return "pending"
     if generations.applied_generation >= target_generation:
         return "applied"

@@ -92,8 +92,8 @@ async def change_store(
         region=(request.region or "").strip() or before.region,
         recovery_key=(request.recovery_key or "").strip() or before.recovery_key,
     )
-    # `is_signed` is true for every kind of store except a plain HTTP server.
-    if request.allow_overwrites is not None and store.is_signed:
+    can_refuse_overwrites = store.is_signed  # every kind of store except a plain HTTP server
+    if request.allow_overwrites is not None and can_refuse_overwrites:
         store = replace(store, conditional=not request.allow_overwrites)
     warnings = await stores.try_out(context, store) if store != before else []
 

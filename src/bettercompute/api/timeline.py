@@ -43,7 +43,7 @@ COVERED_BY_EVENTS: Final = frozenset({"node.join", "node.lock", "node.unlock", "
 
 # `EVENT_ID~COMMAND_ID~AUDIT_ID~SEQ:JOURNAL_ID`: the last entry read from each source. The fourth part is the position
 # in the node's own event journal. An empty part means that the source is read from its newest entry.
-_CURSOR = re.compile(r"([0-9a-f-]{0,36})~([0-9a-f-]{0,36})~([0-9a-f-]{0,36})~(?:([0-9]{1,19}):(.*))?", re.DOTALL)
+_CURSOR = re.compile(r"([0-9a-f-]{0,36})~([0-9a-f-]{0,36})~([0-9a-f-]{0,36})~(?:(?P<seq>[0-9]{1,19}):(.*))?", re.DOTALL)
 
 
 router = APIRouter(prefix="/v1/nodes", tags=["nodes"])
@@ -100,10 +100,10 @@ async def list_timeline(
     merged = list(islice(newest_first, limit))
     more_commands = commands.may_have_next(node_commands, page_size=limit)
     positions = [item.position for item in merged]
-    if more_commands and node_commands[-1].command_id in positions:
+    if more_commands and (last_command_id := node_commands[-1].command_id) in positions:
         # A page of commands ends early if their results are large. The unread commands may be newer than the other
         # entries that follow, so end this page at the last command read.
-        del merged[positions.index(node_commands[-1].command_id) + 1 :]
+        merged = merged[: positions.index(last_command_id) + 1]
     last_position_by_source = {item.source: item.position for item in merged}
     has_next_page = len(merged) == limit or more_commands
     return Page(
@@ -162,13 +162,18 @@ def _positioned(at_ms: int, source: Source, position: Any, **fields: Any) -> _Po
 
 def _parse_cursor(text: str) -> _Cursor:
     match = _CURSOR.fullmatch(text)
-    if match is None or (match[4] and int(match[4]) > MAX_BIGINT):
+    if match is None or int(match["seq"] or 0) > MAX_BIGINT:
         raise refuse(Reason.BAD_REQUEST, "after: invalid cursor; pass the previous page's `next`")
-    position = EventPosition(journal_id=match[5], seq=int(match[4])) if match[4] else node_events.NEWEST
-    event, command, audit_id = (last_id or outbox.NEWEST for last_id in match.groups()[:3])
-    return _Cursor(event=event, command=command, audit=audit_id, node=position)
+    event_id, command_id, audit_id, seq, journal_id = match.groups()
+    return _Cursor(
+        event=event_id or outbox.NEWEST,
+        command=command_id or outbox.NEWEST,
+        audit=audit_id or outbox.NEWEST,
+        node=EventPosition(journal_id=journal_id, seq=int(seq)) if seq else node_events.NEWEST,
+    )
 
 
 def _format_cursor(cursor: _Cursor) -> str:
+    # `outbox.NEWEST` equals `commands.NEWEST` and `audit.NEWEST`: it sorts after every id.
     ids = "~".join("" if text == outbox.NEWEST else text for text in (cursor.event, cursor.command, cursor.audit))
     return f"{ids}~" if cursor.node == node_events.NEWEST else f"{ids}~{cursor.node.seq}:{cursor.node.journal_id}"

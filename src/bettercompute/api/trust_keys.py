@@ -146,7 +146,7 @@ async def get_trust(context: Context, _: callers.Viewer) -> TrustShape:
         published_at=rfc3339(bundle.created_at_ms),
         bundle_bytes=len(bundle.signed_bundle),
         approver_set_epoch=0 if approvers is None else approvers.approvers.epoch,
-        keys=[_key(key) for key in await stored_trust.keys(context.database)],
+        keys=[_key_shape(key) for key in await stored_trust.keys(context.database)],
         holders=[
             HoldersShape(version=holders.version, connected=holders.connected, nodes=holders.nodes)
             for holders in await stored_trust.holders(context.database)
@@ -166,6 +166,7 @@ async def list_holders(
     bundle = await stored_trust.current(context.database)
     version = 0 if bundle is None else bundle.version
     current_set = await stored_approvers.current(context.database)
+    # An approver set is identified by its epoch and its digest. (0, b"") stands for none, here and on a node.
     current_set_id = (0, b"") if current_set is None else (current_set.approvers.epoch, current_set.approvers.sha256)
     page = await stored_trust.nodes(
         context.database, after=after or "", page_size=limit, version=version, behind_only=behind
@@ -199,7 +200,7 @@ async def prepare(
         companion_der=bytes.fromhex(request.companion_der),
         asked_by=caller.name,
     )
-    return _rotated(rotated, purpose)
+    return _rotated_shape(rotated, purpose)
 
 
 @router.post("/keys/{purpose}/switch")
@@ -213,7 +214,7 @@ async def switch(
     rotated = await context.trust.switch(
         purpose=purpose, key_sha256=request.key_sha256, asked_by=caller.name, excepted=request.except_nodes
     )
-    return _rotated(rotated, purpose)
+    return _rotated_shape(rotated, purpose)
 
 
 @router.post("/keys/{purpose}/retire")
@@ -225,15 +226,15 @@ async def retire(
 ) -> RotatedShape:
     """Stop trusting the replaced key. Refused while anything still depends on it; the refusal says what."""
     rotated = await context.trust.retire(purpose=purpose, asked_by=caller.name, excepted=request.except_nodes)
-    return _rotated(rotated, purpose)
+    return _rotated_shape(rotated, purpose)
 
 
-def _rotated(rotated: RotationResult, purpose: Purpose) -> RotatedShape:
-    keys = [_key(key) for key in rotated.keys if key.purpose is purpose]
+def _rotated_shape(rotated: RotationResult, purpose: Purpose) -> RotatedShape:
+    keys = [_key_shape(key) for key in rotated.keys if key.purpose is purpose]
     return RotatedShape(trust_version=rotated.version, keys=keys, left_behind=list(rotated.left_behind))
 
 
-def _key(key: TrustedKey) -> KeyShape:
+def _key_shape(key: TrustedKey) -> KeyShape:
     return KeyShape(
         purpose=key.purpose,
         key_sha256=key.key_sha256,

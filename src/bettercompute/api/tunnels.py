@@ -139,7 +139,7 @@ async def _serve(
     try:
         try:
             request = await client.read_request(instance_id)
-        except Refused as error:
+        except Refused as error:  # after the upgrade, a refusal can only be sent as a frame
             closed = messages.TunnelClosed(exit_code=FAILED_EXIT_CODE, reason=str(error.reason), message=error.message)
             await client.send(messages.TunnelFrame(closed=closed).SerializeToString())
         else:
@@ -228,10 +228,11 @@ class _Client:
             value = json.loads(text)
         except ValueError, RecursionError:
             raise refuse(Reason.BAD_REQUEST, 'the request is not JSON, as in {"op": "exec"}') from None
-        if instance_id and isinstance(value, dict):
+        if instance_id and isinstance(value, dict):  # `parse_request` refuses any other value
             if value.get("op") == ExecRequest.op:
                 raise refuse(Reason.BAD_REQUEST, "no program can be run in an instance: use the op ssh, tcp or console")
-            if value.setdefault("instance", instance_id) != instance_id:
+            value.setdefault("instance", instance_id)
+            if value["instance"] != instance_id:
                 raise refuse(Reason.BAD_REQUEST, "the request names another instance than the path: leave it out")
         return parse_request(value)
 

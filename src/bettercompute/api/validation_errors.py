@@ -93,10 +93,12 @@ def _with_duration(value: Any) -> str:
 
 
 def _sentence(error: Mapping[str, Any], fields: Sequence[str], body: Any) -> str:
-    kind, value, limits = error["type"], error.get("input"), error.get("ctx", {})
+    kind = error["type"]
+    value = error.get("input")
+    details = error.get("ctx", {})  # its keys depend on the kind: a limit such as `ge`, or a nested `error`
     if kind == "json_invalid":
         return (
-            f"the body is not JSON ({limits['error'].removesuffix(' at')} at character {error['loc'][-1]}): {NOT_JSON}"
+            f"the body is not JSON ({details['error'].removesuffix(' at')} at character {error['loc'][-1]}): {NOT_JSON}"
         )
     field = _field(error["loc"])
     if kind == "missing":
@@ -109,25 +111,24 @@ def _sentence(error: Mapping[str, Any], fields: Sequence[str], body: Any) -> str
     # For null, a list or an object, `shown` prints only the type. Any other value is quoted, and may be a secret.
     is_quoted = not (value is None or isinstance(value, list | dict))
     is_hidden = is_quoted and error["loc"][0] == "body" and holds_secret(body, error["loc"][1:])
-    if kind in {"model_attributes_type", "model_type"}:
-        if isinstance(value, bytes):
+    if kind in {"model_attributes_type", "model_type"}:  # an object was expected
+        if isinstance(value, bytes):  # FastAPI passes the raw body if its content type is not JSON
             return f"{field} is not JSON: {NOT_JSON}"
         return f"{field} is {'not an object' if is_hidden else shown(value)}: {NOT_JSON}"
     # Text that the database cannot store. `inside` is its path within the field's value.
     if kind == UNSTORABLE:
-        return f"{field}{limits['inside']} {limits['why']}"
+        return f"{field}{details['inside']} {details['why']}"
     if kind == "value_error":
-        return f"{field} {limits['error']}" if is_hidden else f"{field} is {shown(value)}: {limits['error']}"
-    requirement = (
-        _REQUIREMENTS_WITH_LIMITS[kind](limits)
-        if kind in _REQUIREMENTS_WITH_LIMITS
-        else _REQUIREMENTS.get(kind, str(error["msg"]).removeprefix("Input ")[:200])
-    )
+        return f"{field} {details['error']}" if is_hidden else f"{field} is {shown(value)}: {details['error']}"
+    if kind in _REQUIREMENTS_WITH_LIMITS:
+        requirement = _REQUIREMENTS_WITH_LIMITS[kind](details)
+    else:  # for a kind that we have no words for, use pydantic's: "Input should be ..."
+        requirement = _REQUIREMENTS.get(kind, str(error["msg"]).removeprefix("Input ")[:200])
     is_invalid_unicode = requirement.startswith("has ")  # see "string_unicode" in `_REQUIREMENTS`
     if is_hidden or is_invalid_unicode:
         return f"{field} {requirement}"
     if field.endswith("_ms") and kind in {"greater_than_equal", "less_than_equal"}:
-        limit = limits.get("ge", limits.get("le"))
+        limit = details.get("ge", details.get("le"))
         words_before_limit = requirement.partition(str(limit))[0]  # such as "must be at least "
         return f"{field} is {_with_duration(value)}: it {words_before_limit}{_with_duration(limit)}"
     return f"{field} is {shown(value)}: it {requirement}"

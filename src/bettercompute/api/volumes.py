@@ -77,7 +77,7 @@ async def create_volume(
     async def work(transaction: Transaction) -> Volume:
         instance = None
         if request.instance is not None:
-            instance = await _instance(transaction, request.instance, caller, owner=request.owner)
+            instance = await _find_instance(transaction, request.instance, caller, owner=request.owner)
         return await volumes.create(
             requester,
             transaction,
@@ -92,7 +92,7 @@ async def create_volume(
             labelled=TitleAndLabels(title=request.title, labels=request.labels),
         )
 
-    return await once(PoolVolumeShape, _shaped(work, caller))
+    return await once(PoolVolumeShape, _returning_shape(work, caller))
 
 
 @router.get("/volumes/{name}")
@@ -125,7 +125,7 @@ async def label_volume(
     """Change the title or the labels of a volume."""
     volume = await volumes.find(context.database, name, owner=owner_named(caller, owner))
     work = partial(volumes.label, asker_of(context, caller), volume=volume, change=LabelChange(**request.model_dump()))
-    return await once(PoolVolumeShape, _shaped(work, caller))
+    return await once(PoolVolumeShape, _returning_shape(work, caller))
 
 
 @router.post("/volumes/{name}/attach", status_code=202)
@@ -141,10 +141,10 @@ async def attach_volume(
     volume = await volumes.find(context.database, name, owner=owner_named(caller, owner))
 
     async def work(transaction: Transaction) -> Volume:
-        instance = await _instance(transaction, request.instance, caller, owner=volume.owner)
+        instance = await _find_instance(transaction, request.instance, caller, owner=volume.owner)
         return await volumes.attach(asker_of(context, caller), transaction, volume, instance)
 
-    return await once(PoolVolumeShape, _shaped(work, caller))
+    return await once(PoolVolumeShape, _returning_shape(work, caller))
 
 
 @router.post("/volumes/{name}/detach", status_code=202)
@@ -154,7 +154,7 @@ async def detach_volume(
     """Take a volume from its instance. It is `detaching` until the host has confirmed that, or is fenced."""
     volume = await volumes.find(context.database, name, owner=owner_named(caller, owner))
     work = partial(volumes.detach, asker_of(context, caller), volume=volume)
-    return await once(PoolVolumeShape, _shaped(work, caller))
+    return await once(PoolVolumeShape, _returning_shape(work, caller))
 
 
 @router.post("/volumes/{name}/grow", status_code=202)
@@ -170,7 +170,7 @@ async def grow_volume(
     volume = await volumes.find(context.database, name, owner=owner_named(caller, owner))
     requester = asker_of(context, caller, over_quota=request.over_quota)
     work = partial(volumes.grow, requester, volume=volume, size_bytes=request.size_bytes)
-    return await once(PoolVolumeShape, _shaped(work, caller))
+    return await once(PoolVolumeShape, _returning_shape(work, caller))
 
 
 @router.post("/volumes/{name}/transfer")
@@ -190,7 +190,7 @@ async def transfer_volume(
         volume = await volumes.find(transaction, name, owner=owner_named(caller, owner))
         return await volumes.transfer(requester, transaction, volume, owner=request.owner)
 
-    return await once(PoolVolumeShape, _shaped(work, caller))
+    return await once(PoolVolumeShape, _returning_shape(work, caller))
 
 
 @router.get("/deleted-disks")
@@ -228,7 +228,7 @@ async def undelete_disk(
     check_name(request.name, what="a volume")
     requester = asker_of(context, caller, over_quota=request.over_quota)
     work = partial(volumes.undelete, requester, disk_id=disk_id, name=request.name)
-    return await once(PoolVolumeShape, _shaped(work, caller))
+    return await once(PoolVolumeShape, _returning_shape(work, caller))
 
 
 @router.post("/pools/{name}/scan")
@@ -245,13 +245,13 @@ async def scan_pool(
     return await once(PoolScanShape, work)
 
 
-async def _instance(queries: Queries, text: str, caller: Principal, *, owner: str | None) -> Instance:
+async def _find_instance(queries: Queries, text: str, caller: Principal, *, owner: str | None) -> Instance:
     """Return the named instance. If several owners use that name, prefer the volume's owner."""
     owner_has_that_name = owner is not None and await instances.named(queries, text.lower(), owner=owner)
     return await lookup.find(queries, text, Scope(owner=owner) if owner_has_that_name else scope_of(caller))
 
 
-def _shaped(
+def _returning_shape(
     work: Callable[[Transaction], Awaitable[Volume]], caller: Principal
 ) -> Callable[[Transaction], Awaitable[PoolVolumeShape]]:
     """Wrap `work` so that it returns the API's model of the volume, read in the same transaction."""
@@ -260,6 +260,12 @@ def _shaped(
         return (await _shapes(transaction, [await work(transaction)], caller))[0]
 
     return shaped
+
+
+def _device_path(volume: Volume, instance: Instance | None) -> str:
+    """Return the volume's path in the guest, which names its boot volume `root`, and any other by its id."""
+    is_boot_volume = instance is not None and instance.entry.pool.boot_volume_id == volume.volume_id
+    return guest_device_path("root" if is_boot_volume else volume.volume_id)
 
 
 async def _shapes(queries: Queries, page: Sequence[Volume], caller: Principal) -> list[PoolVolumeShape]:
@@ -275,10 +281,7 @@ async def _shapes(queries: Queries, page: Sequence[Volume], caller: Principal) -
             message=message,
             instance_id=None if instance is None else instance.instance_id,
             instance_name=None if instance is None else instance.entry.name,
-            # The guest sees the volume that it boots from under the name `root`, and any other under its id.
-            device=guest_device_path(
-                "root" if instance and instance.entry.pool.boot_volume_id == volume.volume_id else volume.volume_id
-            ),
+            device=_device_path(volume, instance),
             created_at=rfc3339(volume.created_at_ms),
             title=volume.title,
             image=volume.system_image or None,
