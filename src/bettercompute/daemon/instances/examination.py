@@ -33,6 +33,7 @@ from bettercompute.vms.guest.hardware import is_cpu_name
 
 __all__ = ["Verdict", "examine", "judge_space", "lacking_for_backups", "lacking_for_pools"]
 
+# Required programs, each with the packages that provide it.
 _PACKAGES: Final = {"qemu-img": "qemu-utils or qemu-img", "nft": "nftables", "ip": "iproute2 or iproute"}
 _FOR_BACKUPS: Final = {
     "age": "age",
@@ -48,12 +49,21 @@ _FOR_TPM: Final = ("swtpm", "swtpm_setup", "swtpm_ioctl")
 # Microsoft's certificates of 2011 have expired. It now signs its own and third-party boot loaders with these.
 _CERTIFICATES_2023: Final = (b"Windows UEFI CA 2023", b"Microsoft UEFI CA 2023")
 _KVM_FIX: Final = "turn on virtualization in its firmware, and load the module kvm_intel or kvm_amd"
-# Limits of free space, as (bytes, divisor): the smaller of that size and the file system's size over the divisor.
-# `_FULL` is less than the space that temporary copies leave free, so a backup does not make the host count as full.
-_LOW: Final = (10 << 30, 10)
-_FULL: Final = (512 << 20, 50)
 # Migrating disks takes hours, so an overcommitted host warns while a fifth is still free.
 _OVERCOMMITTED_LOW_DIVISOR: Final = 5
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _FreeSpaceLimit:
+    """The smaller of `bytes_max` and the file system's size over `divisor`."""
+
+    bytes_max: int
+    divisor: int
+
+
+_LOW: Final = _FreeSpaceLimit(bytes_max=10 << 30, divisor=10)
+# This is less than the space that temporary copies leave free, so a backup does not make the host count as full.
+_FULL: Final = _FreeSpaceLimit(bytes_max=512 << 20, divisor=50)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -132,9 +142,8 @@ def judge_space(storage: messages.VolumeStorage, *, before: str = "", usage: Dis
     return Verdict(name="space", message=f"{format_size(storage.available_bytes)} are free")
 
 
-def _is_below(storage: messages.VolumeStorage, limit: tuple[int, int], *, was_below: bool) -> bool:
-    most_bytes, divisor = limit
-    limit_bytes = min(most_bytes, storage.total_bytes // divisor)
+def _is_below(storage: messages.VolumeStorage, limit: _FreeSpaceLimit, *, was_below: bool) -> bool:
+    limit_bytes = min(limit.bytes_max, storage.total_bytes // limit.divisor)
     return storage.available_bytes < _with_hysteresis(limit_bytes, was_below=was_below)
 
 
@@ -170,6 +179,7 @@ def lacking_for_pools(root: HostRoot | None = None) -> list[str]:
 
 def _examine_files(runtimes: Sequence[str], settings: InstancesSettings, root: HostRoot) -> Iterator[Verdict]:
     if CLOUD_HYPERVISOR in runtimes or (LIBVIRT_KVM in runtimes and settings.accelerator == "kvm"):
+        # With another accelerator libvirt emulates the CPU, so a missing KVM concerns only Cloud Hypervisor.
         yield _kvm(root, runtime="" if settings.accelerator == "kvm" else CLOUD_HYPERVISOR)
     yield _programs(root, _PACKAGES)
     if missing := lacking_for_backups(runtimes, root):
@@ -191,7 +201,7 @@ def _examine_files(runtimes: Sequence[str], settings: InstancesSettings, root: H
 
 
 def _verdict(name: str, problem: str, *, reason: str, closes: str = lacks.INSTANCES, runtime: str = "") -> Verdict:
-    """Return a failed verdict, or a passed one if `problem` is empty."""
+    """Return a passed verdict if `problem` is empty. Otherwise return a failed one, or a warning for `closes=""`."""
     if not problem:
         return Verdict(name=name, runtime=runtime)
     return Verdict(name=name, runtime=runtime, reason=reason, message=problem, closes=closes)
@@ -203,7 +213,7 @@ def _kvm(root: HostRoot, *, runtime: str) -> Verdict:
         # The file can be there without its module.
         os.close(os.open(root.folder / "dev/kvm", os.O_RDWR))
     except OSError as error:
-        # QEMU runs as another user, so `_ask_libvirt` checks the permission.
+        # A permission error says nothing here, because QEMU runs as another user. `_ask_libvirt` checks its access.
         if error.errno in (errno.ENOENT, errno.ENODEV, errno.ENXIO):
             problem = f"the host has no /dev/kvm: {_KVM_FIX}"
     return _verdict("kvm", problem, reason="no-kvm", runtime=runtime)
@@ -222,6 +232,7 @@ def _taps(root: HostRoot) -> Verdict:
 
 
 def _folder(settings: InstancesSettings) -> Verdict:
+    """Check that bcd can write to the disks' folder or, if that is not made yet, to its nearest existing parent."""
     nearest = next(path for path in (settings.folder, *settings.folder.parents) if os.access(path, os.F_OK))
     fix = "run bcd as root, and mount its file system writable or change `folder` under [instances]"
     problem = "" if nearest.is_dir() and os.access(nearest, os.W_OK) else f"bcd cannot write to {nearest}: {fix}"

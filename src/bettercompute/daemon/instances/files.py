@@ -304,14 +304,15 @@ class _Disks:
             volume_id = backup_chains.volume_in(image.url)
             disks = filter(backup_chains.is_disk, chain.manifests[0].files)
             # A real disk that was stored raw has no `unpacked_bytes`, so that counts as too large.
-            too_large = _DISK_BYTES_MAX + 1
-            if max(file.unpacked_bytes or too_large for file in disks) >= too_large:
+            largest_disk_bytes = max(file.unpacked_bytes or _DISK_BYTES_MAX + 1 for file in disks)
+            if largest_disk_bytes > _DISK_BYTES_MAX:
                 raise InstanceFailed("image-too-large", "a simulated host restores no real disk: choose another host")
             contents = [
                 await transfer.read(chain, manifest, chain.number_of(manifest, volume_id))
                 for manifest in chain.manifests
             ]
-            if chain.manifests[-1].order.with_snapshots and not volume_id:
+            is_root_disk = not volume_id
+            if chain.manifests[-1].order.with_snapshots and is_root_disk:  # one restore covers all disks' snapshots
                 path.parent.mkdir(parents=True, exist_ok=True)
                 self.unpack_snapshots(spec, await snapshot_files_of(transfer, chain))
             _replace(path, contents[-1])  # each simulated backup holds the whole disk
@@ -334,10 +335,10 @@ class _Disks:
 
     async def prepare(self, entry: messages.InstanceSpec, seed: Seed) -> tuple[Disk, ...]:  # noqa: ARG002
         folder = self._folder / entry.allocation_id
-        rebuilds = await self.rebuilds_of(entry.allocation_id)
+        needs_root_disk = await self._needs_root_disk(entry)
         for image, path in await self._disks_to_make(entry):
             _replace(path, self._first_content(entry, image))
-        if rebuilds is None or rebuilds < entry.rebuilds:
+        if needs_root_disk:
             forget_checkpoints(folder)
             _replace(folder / "root.disk", b"%d\n" % entry.rebuilds)
         deleted = [self._data_path(entry, volume.volume_id) for volume in entry.volumes if volume.deleted]
@@ -374,7 +375,7 @@ class _Disks:
         if volume_id not in sizes or await self.rebuilds_of(entry.allocation_id) is None:
             raise no_such_disk(volume_id)
         path = source = self._data_path(entry, volume_id)
-        if write is not None:
+        if write is not None:  # the guest runs, so its runtime makes the copy
             path = source.with_name("copy")
             await write(Disk(path=source, format="raw", serial=volume_id[-20:]), path)
         content = _content(path) or b"A pretended disk.\n"
@@ -387,13 +388,17 @@ class _Disks:
     async def remove_copies(self, allocation_id: str) -> None:
         (self._folder / allocation_id / "copy").unlink(missing_ok=True)
 
+    async def _needs_root_disk(self, spec: messages.InstanceSpec) -> bool:
+        """Return whether the root disk is missing, or dates from before the last rebuild."""
+        rebuilds = await self.rebuilds_of(spec.allocation_id)
+        return rebuilds is None or rebuilds < spec.rebuilds
+
     async def _disks_to_make(self, spec: messages.InstanceSpec) -> list[tuple[messages.InstanceImage, Path]]:
         """Return the image and the path of each disk that still has to be made from an image."""
-        rebuilds = await self.rebuilds_of(spec.allocation_id)
-        is_new = rebuilds is None or rebuilds < spec.rebuilds
+        needs_root_disk = await self._needs_root_disk(spec)
         volumes = [volume for volume in spec.volumes if volume.HasField("image") and not volume.deleted]
         wanted = [(volume.image, self._data_path(spec, volume.volume_id)) for volume in volumes]
-        if is_new:
+        if needs_root_disk:
             return [*wanted, (spec.image, self._data_path(spec, ""))]
         return [(image, path) for image, path in wanted if not path.exists()]
 
@@ -417,7 +422,8 @@ class _Disks:
         return DiskUsage()
 
     async def storage(self) -> messages.VolumeStorage:
-        return pretended_room()[1]
+        _, storage = pretended_room()
+        return storage
 
 
 class _Isos:

@@ -31,7 +31,7 @@ _EXAMINE_UNFIT_S: Final = 10.0
 _SIMULATED_CPU_MODELS: Final = ("Nehalem", "Skylake-Server")
 # These values of `closes` do not make a host unfit: most hosts never get a guest that needs Secure Boot or a TPM, and
 # migrations are closed only for an intended shutdown.
-_HARMLESS: Final = ("", lacks.SECURE_BOOT, lacks.TPM, lacks.MIGRATIONS)
+_CLOSES_OF_FIT_HOST: Final = ("", lacks.SECURE_BOOT, lacks.TPM, lacks.MIGRATIONS)
 _NOT_EXAMINED: Final = Verdict(
     name="host", reason=lacks.NOT_EXAMINED, message="bcd is still looking at the host", closes=lacks.INSTANCES
 )
@@ -147,7 +147,8 @@ class Fitness:
             self._examination_requested.clear()
             if (host := self._host) is not None:
                 await self._clear_trial(host)
-                if self._may_host() and (self._is_enabled() or any(verdict.closes for verdict in self._examined)):
+                has_passed = not any(verdict.closes for verdict in self._examined)
+                if self._may_host() and (self._is_enabled() or not has_passed):
                     await self._examine(host)
             is_unfit = self._is_enabled() and any(verdict.closes == lacks.INSTANCES for verdict in self._examined)
             await wait_for_event(self._examination_requested, timeout_s=_EXAMINE_UNFIT_S if is_unfit else _EXAMINE_S)
@@ -187,7 +188,7 @@ class Fitness:
 
     def _set_conditions(self) -> None:
         examined = (*self._examined, *self._memory)
-        unfit = [verdict for verdict in examined if verdict.closes not in _HARMLESS and verdict is not _NOT_EXAMINED]
+        unfit = [verdict for verdict in examined if _makes_unfit(verdict)]
         unfit.sort(key=lambda verdict: verdict.closes != lacks.INSTANCES)  # first those that keep all instances out
         self._set_condition(lacks.HOST_UNFIT, unfit)
         self._set_condition(lacks.HOST_DISK_LOW, _with_reason(lacks.DISK_LOW, (self._space, *self._examined)))
@@ -203,6 +204,10 @@ class Fitness:
             reason=causes[0].reason if causes else "",
             message="; ".join(verdict.lack.message for verdict in causes),
         )
+
+
+def _makes_unfit(verdict: Verdict) -> bool:
+    return verdict.closes not in _CLOSES_OF_FIT_HOST and verdict is not _NOT_EXAMINED
 
 
 def _with_reason(reason: str, verdicts: Sequence[Verdict]) -> list[Verdict]:

@@ -178,9 +178,9 @@ class LocalHosting:
         """Return the capabilities that the host enforces. A runtime driver gets no CPU pinning or CPU limits."""
         root = self._means.root()
         unsupported = [capabilities.INSTANCE_PLACEMENT, capabilities.INSTANCE_CPU_LIMIT] if self._uses_driver else []
-        if self._is_simulated and self._config.storage.simulated is None:
+        if self._is_simulated and self._config.storage.simulated is None:  # it has no simulated Ceph
             unsupported.append(capabilities.INSTANCE_POOLS)
-        if not self._is_simulated and lacking_for_backups(self._all_runtimes, root):
+        if self.is_real and lacking_for_backups(self._all_runtimes, root):
             unsupported += [capabilities.INSTANCE_BACKUP_CHAINS, capabilities.INSTANCE_SNAPSHOTS]
         elif not self._has_libvirt:
             unsupported.append(capabilities.INSTANCE_SNAPSHOTS)
@@ -192,7 +192,7 @@ class LocalHosting:
                 capabilities.INSTANCE_TPM,
                 capabilities.INSTANCE_SNAPSHOT_MOVE,
             ]
-        if not (self._is_simulated or self._has_libvirt):
+        if self.is_real and not self._has_libvirt:
             unsupported += [
                 capabilities.INSTANCE_CD_DRIVES,
                 capabilities.INSTANCE_DISK_GROWTH,
@@ -202,11 +202,11 @@ class LocalHosting:
                 capabilities.INSTANCE_PASSWORD,
                 capabilities.HOST_MEMORY_OVERCOMMIT,
             ]
-        if not (self._is_simulated or self._has_link):
+        if self.is_real and not self._has_link:
             unsupported += [capabilities.INSTANCE_LIVE_MOVE, capabilities.INSTANCE_PRIVATE_NETWORKS]
-        if not (self._is_simulated or root.has_program("dnsmasq")):
+        if self.is_real and not root.has_program("dnsmasq"):
             unsupported.append(capabilities.INSTANCE_DHCP)
-        if not (self._is_simulated or (self._has_libvirt and not lacking_for_pools(root))):
+        if self.is_real and (not self._has_libvirt or lacking_for_pools(root)):
             unsupported.append(capabilities.INSTANCE_POOLS)
         unsupported += [name for name, power in _POWERS.items() if self._denial(power)]
         return [name for name in CAPABILITIES if name not in unsupported]
@@ -238,8 +238,8 @@ class LocalHosting:
             names = await asyncio.to_thread(os.listdir, self._folder)
         except FileNotFoundError, NotADirectoryError, PermissionError:
             return False
-        # The worker must also run after the last instance is deleted, to empty the trash. `FileRecords` keeps the
-        # records of deleted instances in "deleted".
+        # Each instance has a folder that is named by a UUID. The worker must also run after the last instance is
+        # deleted, to empty the trash. `FileRecords` keeps the records of deleted instances in "deleted".
         return "deleted" in names or NULL_ROUTES in names or any(map(is_uuid, names))
 
     def open(self) -> Ports:
@@ -350,6 +350,7 @@ class LocalHosting:
 
     @property
     def _has_libvirt(self) -> bool:
+        """Whether libvirt is among the runtimes. That is also true of a simulated host, which poses as one."""
         return not self._uses_driver and LIBVIRT_KVM in self._all_runtimes
 
     @property

@@ -101,7 +101,8 @@ class Instance:
         self._machine_type = ""
         self._disks: tuple[Disk, ...] = ()
         self._last_failure: Failure | None = None
-        self._save_due = self._writes_disks = False
+        self._save_due = False
+        self._writes_disks = False
         self._awaits_resume = False
         """The guest may still be paused from its start, waiting for the probe of its IP addresses."""
         self._has_deferred_snapshots = False
@@ -137,7 +138,7 @@ class Instance:
 
     async def fail_when_started(self) -> None:
         """Raise `InstanceFailed` as soon as a stopped guest is asked to start, so that no backup delays it."""
-        was_stopped = self._record.rests
+        was_stopped = self._record.rests  # if the guest was running, this waits for ever
         while not was_stopped or self._record.rests:  # noqa: ASYNC110 - as in `disks_at_rest`
             await asyncio.sleep(_START_POLL_S)
         raise InstanceFailed("interrupted", "the guest was started while its disks were copied: try again")
@@ -340,6 +341,7 @@ class Instance:
     # The steps.
 
     async def _admit(self) -> None:
+        """Load the instance's record, or write its first one."""
         if (stored := await self._ports.records.read(self._id)) is not None:
             self._restore(stored)
             return
@@ -393,6 +395,7 @@ class Instance:
             raise InstanceFailed(rules.LOST, f"{problem}, and does not run it: wait until that migration has ended")
 
     async def _accept(self) -> None:
+        """Write the newest spec into the record, from which the later steps work."""
         spec = self.situation.entry
         if rules.leaves_network(self._record, spec):
             # Leave the network now. If this waited for the shutdown, the host would keep answering for the IP
@@ -402,7 +405,8 @@ class Instance:
         await self.cd_changer.cancel_downloads(except_for=None if self._record.rests else spec)
         self.situation.prepared = self.situation.awaits_iso = False
         # A guest that is about to stop is polled once more, for the last of its usage.
-        self.situation.looked &= self._record.phase is not Phase.STOPPING
+        if self._record.phase is Phase.STOPPING:
+            self.situation.looked = False
         self._around.rules_soon()
 
     async def _prepare(self) -> None:
@@ -420,8 +424,8 @@ class Instance:
     async def _fetch_isos(self) -> None:
         # A VM that has just failed over to this host is down until it starts. If it boots from its disk, it does not
         # wait for its ISO files, which are inserted while it runs.
-        can_wait = self._record.entry.boots_iso or not self._record.has_just_arrived
-        if self._record.entry.cd_drives and not self._record.rests and can_wait:
+        waits_for_isos = self._record.entry.boots_iso or not self._record.has_just_arrived
+        if self._record.entry.cd_drives and not self._record.rests and waits_for_isos:
             await self._check_root_disk(made=self._record.made)
             fetch = self.cd_changer.fetch(self._record.entry, may_fail=self._record.has_arrived_stopped)
             await self._unless_superseded(fetch, by_any_spec=True)
@@ -527,26 +531,23 @@ class Instance:
             async with self._around.memory.admitting(self._record.entry):
                 self.situation.prepared = self.situation.cleared = self.situation.refused = False
                 await self.store(phase=Phase.STARTING)
-            reserved = await self._reserve_tap()
-            tap = reserved or await self._attach()
+            reserved_tap = await self._reserve_tap()
+            tap = reserved_tap or await self._attach()
             # An instance that was created in a booking gets that booking's devices.
             has_gpus = self._record.entry.device_ids or self._record.entry.booking_id
             if has_gpus and self._around.lend_devices is not None:
                 await self._around.lend_devices(self._record.entry)
-            spec = self._record.entry
-            chipset = kept_devices.chipset_in_use(spec)
-            kept_type = kept_devices.machine_type(spec.kept_devices)
-            machine_type = find_machine_type_for_chipset(chipset, kept_type, self._machine_type, spec.machine_type)
-            spec = rules.changed(self.cd_changer.spec_with_available_isos(spec), machine_type=machine_type)
+            spec = self._spec_to_boot()
             balloon = self._around.memory.is_overcommitted and can_report_free_pages(spec)
             plan = Plan(entry=spec, disks=self._disks, tap=tap, cpu_model=self._around.cpu_model(), balloon=balloon)
-            if reserved:
+            if reserved_tap:  # QEMU starts paused while `_attach` probes the IP addresses
                 self._awaits_resume = True
                 await self._resume_after(self._attach(), self._ports.runtime.start(replace(plan, paused=True)))
             else:
                 await self._ports.runtime.start(plan)
             self.situation.may_have_run = True
-            self.situation.media, self.situation.awaits_iso = rules.iso_hashes_of(spec), False
+            self.situation.media = rules.iso_hashes_of(spec)
+            self.situation.awaits_iso = False
             self._count_time_and_traffic(running=True, traffic=None)
             # `volumes_ms` identifies the last spec whose pooled disks the guest has got.
             volumes_ms = spec.changed_at_ms if self._is_pooled else 0
@@ -555,6 +556,14 @@ class Instance:
             await self.store(phase=Phase.UP, done_ms=done_ms, volumes_ms=volumes_ms)
         await self._forget_first_password()
         _log.info("a guest was started", allocation_id=self._id, name=self._record.entry.name)
+
+    def _spec_to_boot(self) -> messages.InstanceSpec:
+        """Return the spec with the machine type that the guest keeps, and only the ISO files that the host has."""
+        spec = self._record.entry
+        chipset = kept_devices.chipset_in_use(spec)
+        kept_type = kept_devices.machine_type(spec.kept_devices)
+        machine_type = find_machine_type_for_chipset(chipset, kept_type, self._machine_type, spec.machine_type)
+        return rules.changed(self.cd_changer.spec_with_available_isos(spec), machine_type=machine_type)
 
     @property
     def _may_start_paused(self) -> bool:
@@ -588,9 +597,10 @@ class Instance:
             raise
 
     async def _adjust(self) -> None:
+        """Apply the spec to a running guest: its network, disk limits, snapshots and disk sizes."""
         record = self._record
         is_new_spec = record.done_ms != record.entry.changed_at_ms
-        if self._awaits_resume:
+        if self._awaits_resume:  # the start was interrupted while the guest was paused for the probe
             async with self._changing_guest():
                 await self._resume_after(self._attach())
         async with self._around.places.quick:
@@ -660,8 +670,11 @@ class Instance:
             await network.detach(self._record.entry)
             self._meter = self._meter.without_readings()
             await self.store(phase=Phase.DOWN, power_cut_ms=record.entry.changed_at_ms if shutdown_timed_out else 0)
-        situation.cleared, situation.first_press_ms, situation.stalled = True, None, False
-        situation.rested &= not self._is_pooled  # its firmware's state has yet to be saved
+        situation.cleared = True
+        situation.first_press_ms = None
+        situation.stalled = False
+        if self._is_pooled:
+            situation.rested = False  # so that `_check_stopped` runs again, and saves the firmware's state
 
     async def _check_stopped(self) -> None:
         record = self._record

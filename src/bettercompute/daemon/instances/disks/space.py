@@ -62,9 +62,10 @@ def _growth_of(disk: Path) -> int:
         return 0
     size_bytes = int.from_bytes(header[24:32])  # these offsets are those of the qcow2 header
     snapshot_count = int.from_bytes(header[60:])
-    # Each snapshot may occupy as much as the disk's size. To overwrite a block that a snapshot also has, the guest
-    # needs a new block.
-    return min(max((1 + snapshot_count) * size_bytes - private_bytes(disk), 0), size_bytes)
+    # To overwrite a block that a snapshot also has, the guest needs a new block. So the file can take the disk's size
+    # once for the disk and once for each snapshot. One complete overwrite adds no more than the disk's size.
+    file_bytes_max = (1 + snapshot_count) * size_bytes
+    return min(max(file_bytes_max - private_bytes(disk), 0), size_bytes)
 
 
 class _Cache(Protocol):
@@ -113,6 +114,7 @@ class Space:
                 # A thin host owes at most its fixed reserve, the writes in progress, and what this disk must have.
                 own_bytes = write_bytes if counted else full_disk_bytes
                 owed_bytes = min(owed_bytes, self._thin_reserve_max_bytes() + self._writing_bytes + own_bytes)
+            # Placement has set space aside for a counted disk, so only its first write must fit now.
             needed_bytes = (self._writing_bytes + write_bytes) if counted else owed_bytes
             await self._make_room(needed_bytes=needed_bytes, owed_bytes=owed_bytes)
             self._writing_bytes += write_bytes
@@ -171,8 +173,8 @@ class Space:
             await asyncio.sleep(_WATCH_S)
             if self._free_bytes() < 0:
                 async with self._lock:
-                    has_freed = await self._evict_until_free(0)
-                if not has_freed and sum(map(private_bytes, files())) > _NEGLIGIBLE_BYTES:
+                    is_headroom_free = await self._evict_until_free(0)
+                if not is_headroom_free and sum(map(private_bytes, files())) > _NEGLIGIBLE_BYTES:
                     problem = "guests need the space that the copy took on the host's disk"
                     raise InstanceFailed("no-disk", f"{problem}: free space on it, or stop the instance")
 
@@ -190,14 +192,16 @@ class Space:
             self._writing_bytes -= write_bytes
 
     async def _make_room(self, *, needed_bytes: int, owed_bytes: int) -> None:
-        if self._free_bytes() >= max(owed_bytes, needed_bytes):
+        """Evict files until both amounts are free. Fail without evicting any if the required amount is out of reach."""
+        wanted_bytes = max(owed_bytes, needed_bytes)
+        if self._free_bytes() >= wanted_bytes:
             return
         removable = self._removable()
         guarded = set(self._trash.disks()) - set(removable)  # the disks in the trash that may not be evicted
         free_after_eviction_bytes = self._free_bytes() + await asyncio.to_thread(sum, map(private_bytes, removable))
-        # Fail for owed space only if a guarded trash occupies some of it. Files that are not ours may occupy it
-        # too, but the operator sets space aside for those with `--keep-disk`.
-        required_bytes = max(owed_bytes, needed_bytes) if guarded else needed_bytes
+        # A guarded trash cannot be evicted when guests later write what they are owed, so that space must exist now.
+        # Files that are not ours may occupy it too, but the operator sets space aside for those with `--keep-disk`.
+        required_bytes = wanted_bytes if guarded else needed_bytes
         if free_after_eviction_bytes < required_bytes:
             fix = f"approve a `script --root` that empties {self._trash.folder}" if guarded else "free space on it"
             raise InstanceFailed(
@@ -205,7 +209,7 @@ class Space:
                 f"the host's disk has {format_size(max(free_after_eviction_bytes, 0))} to spare, "
                 f"and {format_size(required_bytes)} are needed: {fix}",
             )
-        await self._evict_until_free(max(owed_bytes, needed_bytes))
+        await self._evict_until_free(wanted_bytes)
 
     async def tidy(self, *, keep_deleted_s: int) -> None:
         """Remove what has expired, and more if running guests are about to find the disk full."""
@@ -234,7 +238,9 @@ class Space:
 
     def _removable(self) -> list[Path]:
         """Return the files that may be evicted, in the order of eviction."""
-        return self._images.unused() + ([] if self._keeps_trash() else self._trash.giving_way())
+        unused_images = self._images.unused()
+        evictable_trash = [] if self._keeps_trash() else self._trash.giving_way()
+        return unused_images + evictable_trash
 
     async def _evict_until_free(self, wanted_bytes: int) -> bool:
         """Evict files until `wanted_bytes` are free. Return whether they are."""

@@ -45,7 +45,9 @@ class _Correction:
     """A pending correction of one guest's clock."""
 
     tries: int = 0
+    """How often the guest's agent has failed so far."""
     retry_at: float = 0.0
+    """In seconds of `time.monotonic`."""
 
 
 class GuestClocks:
@@ -101,7 +103,8 @@ class GuestClocks:
 
     async def _try_correction(self, name: str, correction: _Correction) -> None:
         """Try once to set a clock. Each early return leaves the guest to be tried again at `retry_at`."""
-        correction.retry_at = time.monotonic() + min(_RETRY_S_MIN << min(correction.tries, 16), _RETRY_S_MAX)
+        backoff_s = min(_RETRY_S_MIN << min(correction.tries, 16), _RETRY_S_MAX)
+        correction.retry_at = time.monotonic() + backoff_s
         try:
             await _catch_up(NAME_PREFIX + name)
         except RuntimeDown:
@@ -117,7 +120,8 @@ class GuestClocks:
                 return
             if correction.tries < _TOLERATED_TRIES:
                 return
-        # If the guest was paused again meanwhile, `see` has stored a new `_Correction`, which must stay.
+        # The clock is right, or we give up. But if the guest was paused again meanwhile, `see` has stored a new
+        # `_Correction`, which must stay.
         if self._pending.get(name) is correction:
             self.forget(name)
 

@@ -46,7 +46,8 @@ def cidata_files(entry: messages.InstanceSpec, seed: Seed) -> dict[str, bytes]:
     address_hook = ""
     if entry.addresses_changed_at_ms:
         address_hook = _address_hook(entry.addresses_changed_at_ms, addresses)
-    if kept_devices.seed_in_use(entry) == kept_devices.KEPT_SEED:
+    keeps_former_drive = kept_devices.seed_in_use(entry) == kept_devices.KEPT_SEED
+    if keeps_former_drive:
         files = _kept_files(seed)
         # `NO_CLOUD` is the file that shows that the drive has the NoCloud format, and is no OpenStack config drive.
         if address_hook and kept_seeds.NO_CLOUD in files:
@@ -85,7 +86,7 @@ def cidata_disk(entry: messages.InstanceSpec, seed: Seed) -> bytes:
     label = "cidata" if kept_seeds.NO_CLOUD in files else "config-2"
     disk.new(interchange_level=3, joliet=3, rock_ridge="1.09", vol_ident=label)
     folders = sorted({str(folder) for path in files for folder in PurePosixPath(path).parents[:-1]})
-    short_paths = {"": ""}
+    short_paths = {"": ""}  # the ISO 9660 path of each long path, beginning with the root folder
     for path in (*folders, *files):
         folder, _, name = path.rpartition("/")
         # Readers use the long names. The short ones only have to be different.
@@ -104,6 +105,7 @@ def cidata_disk(entry: messages.InstanceSpec, seed: Seed) -> bytes:
 
 
 def _windows_files(spec: messages.InstanceSpec, seed: Seed, meta_data: dict[str, object]) -> dict[str, bytes]:
+    """Return the files for cloudbase-init. Our user data replaces the customer's if a password has to be set."""
     generated = cloudbase_init.user_data_with(seed.first_password, cloudbase_init.address_commands(spec))
     files = {
         "meta-data": document(meta_data | {"public-keys": cloudbase_init.public_keys(spec)}),
@@ -159,9 +161,14 @@ def _nvlink_hook(seed: Seed) -> str:
     Without the NVSwitches, NVIDIA's driver would wait for a fabric, and CUDA would fail with error 802.
     """
     file = "/etc/modprobe.d/better-compute-nvlink.conf"
-    change = f"echo 'options nvidia NVreg_NvLinkDisable=1' >{file}" if seed.lacks_nvswitches else f"rm {file}"
+    if seed.lacks_nvswitches:
+        needs_change = f"! -e {file}"
+        change = f"echo 'options nvidia NVreg_NvLinkDisable=1' >{file}"
+    else:
+        needs_change = f"-e {file}"
+        change = f"rm {file}"
     return (
-        f"if [ -d /etc/modprobe.d ] && [ {'! ' if seed.lacks_nvswitches else ''}-e {file} ]; then\n"
+        f"if [ -d /etc/modprobe.d ] && [ {needs_change} ]; then\n"
         f"  {change}\n"
         "  modprobe -r nvidia_uvm nvidia_drm nvidia_modeset nvidia 2>/dev/null && modprobe nvidia || true\n"
         "fi\n"

@@ -52,13 +52,11 @@ def apply_reset_requests(root: Path, spec: messages.InstanceSpec, trash: Trash) 
     """Carry out the spec's firmware requests for a stopped guest. Replaced files go to the trash."""
     save_tpm(root.parent, has_ended=True)
     notes = before = _notes_of(root)
-    if spec.new_tpm_at_ms > notes.new_tpm_at_ms and _was_reverted(root, _TPM, spec, since_ms=spec.new_tpm_at_ms):
-        notes = replace(notes, new_tpm_at_ms=spec.new_tpm_at_ms)  # the revert supersedes the reset
-    elif spec.new_tpm_at_ms > notes.new_tpm_at_ms:
-        tpm_state.save_and_remove_libvirt_copy(root)
-        if (state := root.with_suffix(_TPM)).exists():
-            trash.put(state, name=f"before-{spec.new_tpm_at_ms}-{state.name}")
-        notes = replace(notes, new_tpm_at_ms=spec.new_tpm_at_ms, had_tpm=False)
+    if spec.new_tpm_at_ms > notes.new_tpm_at_ms:
+        if not _was_reverted(root, _TPM, spec, since_ms=spec.new_tpm_at_ms):
+            _reset_tpm(root, spec, trash)
+            notes = replace(notes, had_tpm=False)
+        notes = replace(notes, new_tpm_at_ms=spec.new_tpm_at_ms)
     if spec.new_variables_at_ms > notes.new_variables_at_ms:
         if not _was_reverted(root, _VARIABLES, spec, since_ms=spec.new_variables_at_ms):
             _reset_variables(root, spec, trash)
@@ -66,13 +64,8 @@ def apply_reset_requests(root: Path, spec: messages.InstanceSpec, trash: Trash) 
     notes = replace(notes, had_secure_boot=notes.had_secure_boot or spec.secure_boot)
     if notes != before:
         _write_notes(root, notes)
-    # Every build of OVMF enforces Secure Boot if and only if the variables have keys. So make the keys match the spec.
     if notes.had_secure_boot and spec.state == messages.INSTANCE_STATE_RUNNING:
-        variables = uefi_variables.of_disk(root)
-        keys_differ = uefi_entries.has_keys(variables) != spec.secure_boot
-        # Variables that do not fit the host's firmware are left for `check_safe_to_start`.
-        if keys_differ and (uefi_variables.is_compatible_with_host(variables, with_keys=True) or not spec.secure_boot):
-            _reset_variables(root, spec, trash)
+        _match_keys_to_spec(root, spec, trash)
 
 
 def has_pending_reset(root: Path, spec: messages.InstanceSpec) -> bool:
@@ -150,7 +143,8 @@ def initialize_for_new_disk(
     uefi_variables.install(variables, disk=root, even_unfit=spec.secure_boot)
     # Drop the backup's TPM if the instance was created with a request for a new one. On a rebuild, `new_tpm_at_ms` may
     # be left from an earlier request, so the backup's TPM stays.
-    if not spec.tpm or (spec.new_tpm_at_ms and not spec.rebuilds):
+    is_created_with_new_tpm = spec.new_tpm_at_ms and not spec.rebuilds
+    if not spec.tpm or is_created_with_new_tpm:
         tpm = b""
     if tpm:
         replace_file(LocalFiles(), root.with_suffix(_TPM), tpm)
@@ -269,6 +263,21 @@ def _save(root: Path) -> None:
 def _save_and_remove_libvirt_copy(root: Path) -> None:
     _save(root)
     tpm_state.save_and_remove_libvirt_copy(root)
+
+
+def _reset_tpm(root: Path, spec: messages.InstanceSpec, trash: Trash) -> None:
+    tpm_state.save_and_remove_libvirt_copy(root)
+    if (state := root.with_suffix(_TPM)).exists():
+        trash.put(state, name=f"before-{spec.new_tpm_at_ms}-{state.name}")
+
+
+def _match_keys_to_spec(root: Path, spec: messages.InstanceSpec, trash: Trash) -> None:
+    """Add or remove the Secure Boot keys. OVMF enforces Secure Boot if and only if the variables have keys."""
+    variables = uefi_variables.of_disk(root)
+    keys_differ = uefi_entries.has_keys(variables) != spec.secure_boot
+    # Variables that do not fit the host's firmware get no keys: `check_safe_to_start` refuses them.
+    if keys_differ and (uefi_variables.is_compatible_with_host(variables, with_keys=True) or not spec.secure_boot):
+        _reset_variables(root, spec, trash)
 
 
 def _reset_variables(root: Path, spec: messages.InstanceSpec, trash: Trash) -> None:

@@ -32,7 +32,7 @@ def network_config(spec: messages.InstanceSpec, seed: Seed, *, leases_ipv4: bool
         default_nic = private_by_slot[primary.slot] if primary else _first_nic(network, leases_ipv4=leases_ipv4)
         for slot, server in _nameservers_by_nic(spec, network.nameservers or seed.nameservers):
             subnets = (default_nic if slot is None else private_by_slot[slot])["subnets"]
-            if subnets and subnets[0]["type"] != "dhcp":
+            if subnets and subnets[0]["type"] != "dhcp":  # a DHCP lease brings its own name servers
                 subnets[0].setdefault("dns_nameservers", []).append(server)
         if not boots_windows(spec):  # see `cloudbase_init.address_commands`
             # The extra addresses come first, because the BSDs keep only a NIC's last address. Linux sends from the
@@ -50,14 +50,13 @@ def network_config(spec: messages.InstanceSpec, seed: Seed, *, leases_ipv4: bool
 
 def _first_nic(network: messages.InstanceNetwork, *, leases_ipv4: bool) -> dict[str, Any]:
     addresses = [ip_interface(address) for address in network.addresses]
-    # An IPv4 gateway is the other address of the guest's /31, so the two differ in the last bit.
-    subnets = [
-        {"type": "static", "address": str(address), "gateway": str(IPv4Address(int(address.ip) ^ 1))}
-        if address.version == 4
-        else {"type": "static6", "address": str(address), "gateway": "fe80::1"}
-        for address in addresses
-        if not (leases_ipv4 and address.version == 4)
-    ]
+    subnets = []
+    for address in addresses:
+        if address.version == 6:
+            subnets.append({"type": "static6", "address": str(address), "gateway": "fe80::1"})
+        elif not leases_ipv4:
+            gateway = IPv4Address(int(address.ip) ^ 1)  # the other address of the guest's /31
+            subnets.append({"type": "static", "address": str(address), "gateway": str(gateway)})
     if leases_ipv4 and any(address.version == 4 for address in addresses):
         subnets.insert(0, {"type": "dhcp"})
     return {"type": "physical", "name": "eth0", "mac_address": network.mac_address.lower(), "subnets": subnets}
@@ -91,5 +90,9 @@ def _nameservers_by_nic(spec: messages.InstanceSpec, servers: Sequence[str]) -> 
     route's NIC, other resolvers would query them before the first server.
     """
     ranges = [(nic.slot, network) for nic in spec.private_cards for network in private_cards.ranges_of(nic)]
-    slots = [next((slot for slot, network in ranges if ip_address(server) in network), None) for server in servers]
+
+    def find_slot(server: str) -> int | None:
+        return next((slot for slot, network in ranges if ip_address(server) in network), None)
+
+    slots = [find_slot(server) for server in servers]
     return [(slots[0] if slot is None else slot, server) for slot, server in zip(slots, servers, strict=True)]

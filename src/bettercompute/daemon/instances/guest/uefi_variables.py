@@ -76,19 +76,21 @@ def with_variables(copy: Path, *, disk: Path) -> tuple[BinaryIO, int]:
     cluster_bytes = 1 << min(int.from_bytes(file.read(24)[20:]), 21)
     file.seek(0)
     # QEMU reads the missing end of an incomplete last cluster as zeros, so pad it with zeros before the variables.
-    trailer = bytes(-size_bytes % cluster_bytes) + variables + _LAST_SECTOR.pack(_MAGIC, len(variables))
+    padding = bytes(-size_bytes % cluster_bytes)
+    trailer = padding + variables + _LAST_SECTOR.pack(_MAGIC, len(variables))
     return cast("BinaryIO", _Joined(file, trailer)), size_bytes + len(trailer)
 
 
 def carried(backup: BinaryIO) -> bytes:
     """Return the variables at the end of a backup, which may hold any bytes. Empty: it has none."""
-    if (end := backup.seek(0, io.SEEK_END) - _LAST_SECTOR.size) < 0:
+    last_sector_offset = backup.seek(0, io.SEEK_END) - _LAST_SECTOR.size
+    if last_sector_offset < 0:
         return b""
-    backup.seek(end)
+    backup.seek(last_sector_offset)
     magic, length = _LAST_SECTOR.unpack(backup.read(_LAST_SECTOR.size))
-    if magic != _MAGIC or length > min(end, BYTES_MAX):
+    if magic != _MAGIC or length > min(last_sector_offset, BYTES_MAX):
         return b""
-    backup.seek(end - length)
+    backup.seek(last_sector_offset - length)
     variables = backup.read(length)
     return variables if _is_store(variables) else b""
 
@@ -122,6 +124,7 @@ def template(*, with_keys: bool = False, root: HostRoot | None = None) -> bytes:
     """Return the default store of the firmware that libvirt chooses, with or without Secure Boot. Empty: none."""
     top = (root or HostRoot.live()).folder
     descriptions = {path.name: path for folder in _FIRMWARE_FOLDERS for path in (top / folder).glob("*.json")}
+    # Each JSON file describes one firmware of QEMU. Like libvirt, take the first that fits, in the order of names.
     for _, path in sorted(descriptions.items()):
         with contextlib.suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
             description: dict[str, Any] = json.loads(path.read_bytes())

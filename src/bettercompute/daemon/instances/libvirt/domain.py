@@ -18,7 +18,7 @@ from bettercompute.daemon.instances.libvirt import cd_domain, kept_domain, pool_
 from bettercompute.daemon.instances.libvirt.elements import add as _add
 from bettercompute.daemon.instances.libvirt.elements import add_disk_limits, add_qemu_arguments
 from bettercompute.daemon.instances.passthrough import Card
-from bettercompute.daemon.instances.runtime import Plan, cpu_weight, has_secure_boot, has_tpm
+from bettercompute.daemon.instances.runtime import Plan, Tap, cpu_weight, has_secure_boot, has_tpm
 from bettercompute.daemon.inventory.findings import listed_numbers
 from bettercompute.protocol import messages
 from bettercompute.vms.guest import kept_devices
@@ -51,6 +51,8 @@ BALLOON_LAYOUTS = {LAYOUT: 3, POOLED_LAYOUT: 4}
 # Fixed slots on the root PCI bus.
 _BALLOON_SLOT, _VIRTIO_SERIAL_SLOT, _FIRST_PRIVATE_NIC_SLOT = 14, 16, 17
 _OUR_NAMESPACE = "urn:better-compute:instance:1"
+# The path of the element in which a domain records its allocation id, layout and operating system.
+_OUR_METADATA = f"metadata/{{{_OUR_NAMESPACE}}}allocation"
 # The size of OVMF's 64-bit PCI window by default. The emulated devices keep that much.
 _WINDOW_BYTES = 32 << 30
 # QEMU's named CPU models are older than Spectre and MDS. A guest needs these features to mitigate both attacks.
@@ -87,13 +89,12 @@ def definitions(text: str) -> dict[str, Definition]:
         name = domain.findtext("name", "").removeprefix(NAME_PREFIX)
         machine_type = next((element.get("machine", "") for element in domain.iterfind("os/type")), "")
         found[name] = Definition(
-            is_ours=domain.findtext(f"metadata/{{{_OUR_NAMESPACE}}}allocation") == name
-            or domain.findtext("uuid") == domain_uuid(name),
+            is_ours=domain.findtext(_OUR_METADATA) == name or domain.findtext("uuid") == domain_uuid(name),
             machine_type=machine_type if is_machine_type(machine_type) else "",
             vcpus=int(domain.findtext("vcpu", "1")),
             is_weighed=domain.find("cputune/shares") is not None,
             layout=layout_of(domain),
-            is_windows=domain.find(f"metadata/{{{_OUR_NAMESPACE}}}allocation[@os='{WINDOWS}']") is not None,
+            is_windows=domain.find(f"{_OUR_METADATA}[@os='{WINDOWS}']") is not None,
             is_pooled=domain.find("devices/disk/source[@protocol='rbd']") is not None,
         )
     return found
@@ -107,7 +108,7 @@ def layout_for(entry: messages.InstanceSpec, *, balloon: bool = False) -> int:
 
 def layout_of(domain: Element) -> int:
     """Return the version of a domain's devices. 0: an earlier release has defined it."""
-    stated = (element.get("layout", "") for element in domain.iterfind(f"metadata/{{{_OUR_NAMESPACE}}}allocation"))
+    stated = (element.get("layout", "") for element in domain.iterfind(_OUR_METADATA))
     return next((int(text) for text in stated if re.fullmatch("[0-9]{1,9}", text)), 0)
 
 
@@ -154,16 +155,8 @@ def domain_xml(
 
     devices = _add(domain, "devices")
     _add_disks(devices, plan, direct_io=direct_io, on_zfs=on_zfs)
-    # With `single_nic`, the guest has only its private NICs.
-    if plan.tap is not None and not spec.single_nic:
-        interface = _add(devices, "interface", type="ethernet")
-        _add(interface, "mac", address=plan.tap.mac_address)
-        _add(interface, "target", dev=plan.tap.name, managed="no")
-        _add(interface, "model", type="virtio")
-        if plan.tap.queues > 1:
-            # libvirt adds vhost wherever the host has it.
-            _add(interface, "driver", queues=plan.tap.queues)
-        _add(interface, "rom", enabled="no")
+    if plan.tap is not None and not spec.single_nic:  # with `single_nic`, the guest has only its private NICs
+        _add_first_nic(devices, plan.tap)
     _add_gpus(devices, cards)
     _add_private_nics(devices, spec, first_port=len(cards) + 1)
     serial = _add(devices, "serial", type="unix")
@@ -275,6 +268,17 @@ def _add_firmware(domain: Element, plan: Plan, gpus: Sequence[Card]) -> None:
         add_qemu_arguments(domain, "-fw_cfg", f"name=opt/ovmf/X-PciMmio64Mb,string={window_mib}")
 
 
+def _add_first_nic(devices: Element, tap: Tap) -> None:
+    interface = _add(devices, "interface", type="ethernet")
+    _add(interface, "mac", address=tap.mac_address)
+    _add(interface, "target", dev=tap.name, managed="no")
+    _add(interface, "model", type="virtio")
+    if tap.queues > 1:
+        # libvirt adds vhost wherever the host has it.
+        _add(interface, "driver", queues=tap.queues)
+    _add(interface, "rom", enabled="no")
+
+
 def _add_private_nics(devices: Element, spec: messages.InstanceSpec, *, first_port: int) -> None:
     """Give each private NIC a port in a high slot. On the root bus, Linux would find it first and name it eth0."""
     for port, nic in enumerate(spec.private_cards, first_port):
@@ -297,6 +301,7 @@ def _add_gpus(devices: Element, gpus: Sequence[Card]) -> None:
         for index, function in enumerate(gpu.functions):
             device = _add(devices, "hostdev", mode="subsystem", type="pci", managed="yes")
             _add(device, "driver", name="vfio")
+            # `function` is a PCI address on the host, such as `0000:3b:00.1`.
             numbers = (f"0x{number}" for number in function.replace(".", ":").split(":"))
             on_host = dict(zip(("domain", "bus", "slot", "function"), numbers, strict=True))
             _add(_add(device, "source"), "address", **on_host)

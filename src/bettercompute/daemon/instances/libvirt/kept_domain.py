@@ -42,11 +42,12 @@ def apply_kept_device_layout(domain: Element, plan: Plan, cards: Sequence[Card])
     kept = plan.entry.kept_devices
     [devices] = domain.findall("devices")
     extra = kept_devices.plan_added_device_addresses(kept)
-    for port in devices.findall("controller[@type='pci']"):
+    for port in devices.findall("controller[@type='pci']"):  # the usual domain's root ports for GPUs and private NICs
         devices.remove(port)
     gpu_addresses = extra.gpus[: len(cards)]
     ports = [messages.PciBridge(address=address, model=ROOT_PORT) for address in gpu_addresses if kept.chipset == "q35"]
-    buses = _Buses(domain, [*kept.bridges, messages.PciBridge(address=extra.bridge, model="pci-bridge"), *ports])
+    extra_bridge = messages.PciBridge(address=extra.bridge, model="pci-bridge")
+    buses = _Buses(domain, [*kept.bridges, extra_bridge, *ports])
     _name_slots(domain, kept, buses)
 
     def on_extra_bridge(slot: int) -> str:
@@ -55,7 +56,7 @@ def apply_kept_device_layout(domain: Element, plan: Plan, cards: Sequence[Card])
     buses.place(devices.findall("video")[0], extra.screen)
     for slot, path in enumerate(_STANDARD_DEVICES, 1):
         buses.place(devices.findall(path)[0], on_extra_bridge(slot))
-    interfaces = iter(devices.findall("interface"))
+    interfaces = iter(devices.findall("interface"))  # the public NIC, if there is one, and then the private ones
     if plan.tap is not None and not plan.entry.single_nic:
         buses.place(_change_nic(next(interfaces), kept.nic), kept.nic.address)
     for private_nic, interface in zip(plan.entry.private_cards, interfaces, strict=True):
@@ -155,12 +156,12 @@ def _place_kept_disks(devices: Element, spec: messages.InstanceSpec, buses: _Bus
     """Attach the kept disks, and return the others: volumes that were added since, and cloud-init's disk."""
     kept = {disk.volume_id: disk for disk in spec.kept_devices.disks}
     elements = devices.findall("disk")
-    # In the order of the disk elements. The root disk's volume id is the empty string.
+    # The ids are in the order of the disk elements, and "" is the root disk. Cloud-init's disk comes last, without one.
     volume_ids = ["", *(volume.volume_id for volume in spec.volumes if not volume.deleted)]
-    pairs = [(element, kept[key]) for element, key in zip(elements, volume_ids, strict=False) if key in kept]
-    indexes = _add_controllers(devices, [disk for _, disk in pairs], buses, chipset=spec.kept_devices.chipset)
+    kept_pairs = [(element, kept[key]) for element, key in zip(elements, volume_ids, strict=False) if key in kept]
+    indexes = _add_controllers(devices, [disk for _, disk in kept_pairs], buses, chipset=spec.kept_devices.chipset)
     letters = iter(ascii_lowercase)
-    for element, disk in pairs:
+    for element, disk in kept_pairs:
         element.remove(element.findall("serial")[0])
         for tag, text in (("serial", disk.serial), ("wwn", disk.wwn)):
             if text:
@@ -175,11 +176,10 @@ def _place_kept_disks(devices: Element, spec: messages.InstanceSpec, buses: _Bus
         prefix = "hd" if disk.bus == "ide" else "sd"
         element.findall("target")[0].attrib.update(dev=prefix + next(letters), bus=disk.bus)
         del element.findall("driver")[0].attrib["iothread"]
+        controller = indexes.get(disk.address, 0)  # a disk without an address is on the chipset's own controller
         bus, target, unit = _drive_address(disk)
-        add(
-            element, "address", type="drive", controller=indexes.get(disk.address, 0), bus=bus, target=target, unit=unit
-        )
-    return [element for element in elements if all(element is not kept_element for kept_element, _ in pairs)]
+        add(element, "address", type="drive", controller=controller, bus=bus, target=target, unit=unit)
+    return [element for element in elements if all(element is not kept_element for kept_element, _ in kept_pairs)]
 
 
 def _add_controllers(

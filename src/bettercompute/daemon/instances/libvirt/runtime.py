@@ -109,6 +109,7 @@ class LibvirtKvm:
         self._known: dict[str, Definition] = {}
         """The domains with our prefix, by the rest of their names."""
         self._needs: dict[str, messages.GuestNeeds] = {}
+        """What each booted guest requires of a host that it migrates to live."""
         self._generation = 0
         """Rises with each domain that we define or remove, so that an older answer of libvirt is not kept."""
         self._told_to_end_until: dict[str, float] = {}
@@ -289,32 +290,12 @@ class LibvirtKvm:
 
     async def limit(self, plan: Plan) -> None:
         """Set the limits of the running guest. Zero removes a limit."""
-        spec, limits = plan.entry, plan.entry.limits
+        spec = plan.entry
         if not (domain := await self._find_domain(spec.allocation_id)):
             return
         await self._save_tpm(spec.allocation_id)  # bcd may have been killed just after the start
-        disks = [os.fspath(disk.path) for disk in plan.disks if disk.image is None]
-        pooled = (await libvirt_plugs.targets_of(spec.allocation_id)).values() if spec.HasField("pool") else ()
-        is_limited = limits.disk_iops or limits.disk_bytes_per_second  # libvirt refuses a group without limits
-        are_shared = is_limited and any(disk.image.shared_limits for disk in plan.disks if disk.image)
-        for disk in (*disks, *pooled, *cd_domain.TARGETS[: len(spec.cd_drives)]):
-            await virsh(
-                *("blkdeviotune", domain, disk, "--live"),
-                *(f"--total-iops-sec={limits.disk_iops}", f"--total-bytes-sec={limits.disk_bytes_per_second}"),
-                *([f"--group-name={THROTTLE_GROUP}"] if are_shared and disk in pooled else []),
-                unless=f"{NOT_RUNNING}|not found in (the )?domain",
-            )
-        quota_us = limits.cpu_percent * CPU_PERIOD_US // 100
-        try:
-            await virsh(
-                *("schedinfo", domain, "--live", f"global_period={CPU_PERIOD_US}", f"global_quota={quota_us or -1}"),
-                unless=NOT_RUNNING,
-            )
-        except ProgramFailed as failure:
-            if not re.search(_NO_CONTROL_GROUP, failure.problem):
-                raise
-            if quota_us:
-                raise InstanceFailed(failure.reason, f"{plain(failure.problem)}: {_WITHOUT_CPU_LIMIT}") from None
+        await _limit_disks(domain, plan)
+        await _limit_cpu(domain, spec.limits.cpu_percent)
         with file_errors():
             # Register the guest for the host's shutdown again, because its timeout may have changed.
             host_shutdown.enlist(spec.allocation_id, shutdown_s(spec))
@@ -439,7 +420,7 @@ class LibvirtKvm:
         if state == _SHUT_OFF:
             found = _STATE_BY_SHUT_OFF_REASON.get(reason, GuestState.OFF)
         if found is GuestState.SHUT_DOWN and time.monotonic() < self._told_to_end_until.get(name, 0):
-            found = GuestState.OFF
+            found = GuestState.OFF  # the host asked for this shutdown, so the guest is started again
         return Guest(
             state=found,
             cpu_ms=values.get("cpu.time", 0) // 1_000_000,
@@ -469,11 +450,43 @@ class LibvirtKvm:
             self._resume_at = time.monotonic() + _RESUME_S
             for name in stalled:
                 record = await FileRecords(self._settings.folder).read(name)
-                # In every other stage, a live migration is undecided or has given the guest to the other host.
+                # Only in these three stages is the guest surely this host's. In every other stage, a live migration is
+                # undecided or has given the guest to the other host.
                 if record is not None and record.move.stage not in (handover.NONE, handover.KEPT, handover.TAKEN):
                     continue  # only the migration may resume it
                 with contextlib.suppress(ProgramFailed):
                     await virsh("resume", NAME_PREFIX + name)
+
+
+async def _limit_disks(domain: str, plan: Plan) -> None:
+    spec, limits = plan.entry, plan.entry.limits
+    # virsh names a disk by its path, or by its target such as `vda`.
+    local = [os.fspath(disk.path) for disk in plan.disks if disk.image is None]
+    pooled = (await libvirt_plugs.targets_of(spec.allocation_id)).values() if spec.HasField("pool") else ()
+    is_limited = limits.disk_iops or limits.disk_bytes_per_second  # libvirt refuses a group without limits
+    pooled_share_limits = is_limited and any(disk.image.shared_limits for disk in plan.disks if disk.image)
+    for disk in (*local, *pooled, *cd_domain.TARGETS[: len(spec.cd_drives)]):
+        await virsh(
+            *("blkdeviotune", domain, disk, "--live"),
+            *(f"--total-iops-sec={limits.disk_iops}", f"--total-bytes-sec={limits.disk_bytes_per_second}"),
+            *([f"--group-name={THROTTLE_GROUP}"] if pooled_share_limits and disk in pooled else []),
+            unless=f"{NOT_RUNNING}|not found in (the )?domain",
+        )
+
+
+async def _limit_cpu(domain: str, cpu_percent: int) -> None:
+    """Set the CPU quota, or remove it for 0. A host without the cgroup controller fails only if there is a quota."""
+    quota_us = cpu_percent * CPU_PERIOD_US // 100
+    try:
+        await virsh(
+            *("schedinfo", domain, "--live", f"global_period={CPU_PERIOD_US}", f"global_quota={quota_us or -1}"),
+            unless=NOT_RUNNING,
+        )
+    except ProgramFailed as failure:
+        if not re.search(_NO_CONTROL_GROUP, failure.problem):
+            raise
+        if quota_us:
+            raise InstanceFailed(failure.reason, f"{plain(failure.problem)}: {_WITHOUT_CPU_LIMIT}") from None
 
 
 async def _definitions(names: Collection[str]) -> dict[str, Definition]:

@@ -63,8 +63,8 @@ def measure(root: HostRoot, running: Collection[str]) -> MemoryFacts:
     # `kilobytes` parses a number of KiB, and returns bytes.
     memory = key_values(files.optional("proc/meminfo"), separator=":")
     swap_bytes, swap_used_bytes = _swap(files, ram_bytes=kilobytes(memory.get("MemTotal", "")))
-    # A page that was swapped in again keeps its swap slot, and zswap's pool is RAM too. Both are already missing from
-    # MemAvailable.
+    # Some of the used swap is in RAM as well: a page that was swapped in again keeps its swap slot, and zswap's pool is
+    # RAM. Both are already missing from MemAvailable, so they must not count a second time as used swap.
     resident_bytes = kilobytes(memory.get("SwapCached", "")) + kilobytes(memory.get("Zswap", ""))
     pressure = re.search(r"^some .*avg60=([0-9]+)", files.optional("proc/pressure/memory"), re.MULTILINE)
     # `c_max` is the largest size of ZFS's cache (ARC). The columns are name, type and value.
@@ -141,10 +141,9 @@ def _cgroup_limit(files: Findings, name: str) -> int | None:
 
 def _guest_usage(files: Findings, allocation_id: str) -> _GuestUsage | None:
     """Return a guest's pids and memory use from /proc. Asking libvirt would block on a QEMU that is swapping."""
-    if (pid := files.number(f"run/libvirt/qemu/bc-{allocation_id}.pid")) and (
-        status := _process_status(files, pid, "qemu")
-    ):
-        return _GuestUsage(pids=(pid,), used_bytes=_taken_bytes(status))
+    qemu_pid = files.number(f"run/libvirt/qemu/bc-{allocation_id}.pid")
+    if qemu_pid and (status := _process_status(files, qemu_pid, "qemu")):
+        return _GuestUsage(pids=(qemu_pid,), used_bytes=_taken_bytes(status))
     pid_match = re.search(r'"pid": ([0-9]+)', files.optional(f"run/bcd-cloud-hypervisor/{allocation_id}/status"))
     # Linux cuts a process name to 15 characters. Cloud Hypervisor exits when its parent (our keeper process) does, so
     # both pids count.

@@ -66,7 +66,8 @@ class MemoryWatch:
         self._facts: MemoryFacts | None = None
         self._last_reported_facts: MemoryFacts | None = None
         self._ratio_and_keep_bytes: tuple[float, int] | None = None
-        self._is_watched = self._is_low = False
+        self._is_watched = False
+        self._is_low = False
         self._measurement_due = asyncio.Event()
         self._measuring = asyncio.Lock()
 
@@ -128,14 +129,11 @@ class MemoryWatch:
 
     async def _measure(self, overcommit: messages.MemoryOvercommit | None) -> None:
         async with self._measuring:
-            running = self._running() if self._is_watched else ()
+            running = self._running() if self._is_watched else ()  # only a watched host measures each guest
             self._facts = None if self._host is None else await self._host.measure_memory(overcommit, running)
         self._judge()
-        if (
-            self._facts is not None
-            and self._last_reported_facts is not None
-            and self._needs_report(self._facts, self._last_reported_facts)
-        ):
+        facts, reported = self._facts, self._last_reported_facts
+        if facts is not None and reported is not None and self._needs_report(facts, reported):
             self._on_report_due()
 
     def _judge(self) -> None:

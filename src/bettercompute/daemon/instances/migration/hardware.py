@@ -72,6 +72,7 @@ def with_hardware(xml: str, hardware: messages.GuestHardware, layout: int = LAYO
         raise InstanceFailed("other-layout", f"this host's bcd gives guests other devices than the guest has: {fix}")
     is_emulated_here = domain.get("type") != "kvm"
     is_kvm_without_cpu_model = not hardware.emulated and not hardware.cpu_model
+    # A KVM guest has no named CPU model if its host's CPU is passed through, and such a CPU cannot be rebuilt here.
     if hardware.emulated != is_emulated_here or is_kvm_without_cpu_model:
         raise InstanceFailed(
             "poorer-cpu", "only one of the hosts has KVM: choose another, or migrate it with --no-live"
@@ -82,7 +83,7 @@ def with_hardware(xml: str, hardware: messages.GuestHardware, layout: int = LAYO
     if hardware.cpu_model:
         _set_cpu(cpu, hardware)
     windows_domain.set_hyperv(domain, present=hardware.hyperv)
-    # This attribute asks libvirt to choose the UEFI files. Name them instead.
+    # A UEFI guest has `firmware="efi"`, which asks libvirt to choose the UEFI files. Name them instead.
     if system.attrib.pop("firmware", None):
         _set_firmware(domain, system, hardware)
     return tostring(domain, encoding="unicode")

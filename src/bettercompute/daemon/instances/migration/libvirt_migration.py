@@ -143,7 +143,10 @@ class LibvirtMigration:
             values["bandwidth"] = max(bits_per_second >> 23, 1)  # in MiB/s
         request_cookie = _cookie(plan, _nbd_element(plan, f" port='{target.disk_port}'"), target.capabilities)
         flags = _flags(plan, _SENDING)
-        perform = job.connection.call(Procedure.PERFORM, job.domain, uint(0), parameters(values), request_cookie, flags)
+        no_peer_uri = uint(0)  # this libvirt does not connect to the other host's
+        perform = job.connection.call(
+            Procedure.PERFORM, job.domain, no_peer_uri, parameters(values), request_cookie, flags
+        )
         try:
             await run_with_background(perform, _watch(job.domain, progress, memory_bytes=plan.entry.memory_bytes))
         except InstanceFailed:
@@ -167,9 +170,10 @@ class LibvirtMigration:
         """End libvirt's job, and sync the disks."""
         job = self._jobs[plan.entry.allocation_id]
         values = {"destination_name": NAME_PREFIX + plan.entry.allocation_id}
-        # Without `<nbd/>` in the cookie, the disks would stay exported.
+        request_cookie = _cookie(plan, _nbd_element(plan))  # without `<nbd/>`, the disks would stay exported
+        not_cancelled = uint(0)
         await job.connection.call(
-            Procedure.FINISH, parameters(values), _cookie(plan, _nbd_element(plan)), _flags(plan, _RECEIVING), uint(0)
+            Procedure.FINISH, parameters(values), request_cookie, _flags(plan, _RECEIVING), not_cancelled
         )
         with file_errors():
             # A disk with an `image` is in a Ceph pool, and has no local file to sync.
@@ -243,6 +247,7 @@ async def _is_migrating_out(name: str, *, timeout_s: float) -> bool:
         job = await virsh("domjobinfo", name, unless=NOT_RUNNING, timeout_s=timeout_s)
     except ProgramFailed as failure:
         # If libvirt is blocked, assume that QEMU hangs in the migration.
+        # The first text is our own timeout of virsh, and the second is libvirt's wait for the domain's lock.
         return re.search("did not end within|state change lock", failure.problem) is not None
     return re.search(r"Operation:\s+Outgoing migration", job) is not None
 

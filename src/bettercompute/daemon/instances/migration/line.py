@@ -99,7 +99,7 @@ class Line:
                 reason, f"the {'old' if self.move.incoming else 'new'} host says: {self.heard.message}"
             )
         if self._clock() > self._message_due_s() + self._grace_s():
-            if self.heard.stage:
+            if self.heard.stage:  # the other host has been heard before
                 raise InstanceFailed("link-lost", f"the other host was silent for {SILENCE_TIMEOUT_S} s: try again")
             raise InstanceFailed("no-link", f"the hosts do not reach each other: {self._explain_no_link()}")
 
@@ -197,6 +197,7 @@ class Line:
 
 
 def _replace_fields(word: messages.ProtoMessage, newer: messages.ProtoMessage) -> None:
+    """Overwrite the fields that `newer` sets. `MergeFrom` alone would append to lists, and merge nested messages."""
     for field, _ in newer.ListFields():
         word.ClearField(field.name)
     word.MergeFrom(newer)

@@ -21,7 +21,10 @@ _GREETING_BYTES: Final = 18
 _OPTION: Final = struct.Struct(">8sII")
 _OPTION_REPLY: Final = struct.Struct(">QIII")
 _OPTION_REPLY_MAGIC: Final = 0x3E889045565A9
-_OPT_GO, _REP_ACK, _REP_ERROR_BIT, _REP_ERR_UNSUP = 7, 1, 1 << 31, 1 << 31 | 1
+_OPT_GO: Final = 7
+_REP_ACK: Final = 1
+_REP_ERROR_BIT: Final = 1 << 31
+_REP_ERR_UNSUP: Final = _REP_ERROR_BIT | 1
 _OPTION_BYTES_MAX: Final = 8 << 10
 
 _REQUEST: Final = struct.Struct(">IHHQQI")
@@ -95,7 +98,8 @@ def _differences(data: bytes, present: bytes, *, offset: int) -> Iterator[tuple[
     for boundary in range(-(offset % CLUSTER_BYTES), len(data), CLUSTER_BYTES):
         start, end = max(boundary, 0), boundary + CLUSTER_BYTES
         if data[start:end] != present[start:end]:
-            run_start = start if run_start is None else run_start
+            if run_start is None:
+                run_start = start
         elif run_start is not None:
             yield run_start, start
             run_start = None

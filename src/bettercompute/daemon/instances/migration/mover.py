@@ -164,6 +164,7 @@ class Mover:
             await self._advance(copied=True)
 
     async def _send(self) -> None:
+        """Copy the guest, and wait with the guest paused until the new host confirms the copy."""
         spec, clock = self._record.entry, self._around.clock
         self._raise_if_cancelled()
         # `stalled`: the guest waits for its storage. `rests`: the guest should be stopped.
@@ -222,7 +223,7 @@ class Mover:
 
         The worker ignores polls while a step runs, but during a migration only the handover needs that.
         """
-        self._allocation.touches += 1
+        self._allocation.touches += 1  # the step has made the counter odd, so it is even inside this block
         self._around.look_soon()  # the worker may have discarded the last poll
         try:
             yield
@@ -254,8 +255,8 @@ class Mover:
         target = await self._moving.migration.expect(plan, heard.hardware, line.ends)
         async with contextlib.AsyncExitStack() as relay:
             if snapshots.list_local_snapshots(spec):
-                # The first `expect` only checked the hardware before the long copy. Stop its guest, which has the
-                # empty disks open.
+                # The snapshots must be written before QEMU opens the disks. So the QEMU above has only proved, before
+                # that long copy, that this host has the hardware. Stop it, and start another afterwards.
                 await self._moving.migration.end(self._id, line.ends)
                 await self._ports.runtime.stop(self._id, force=True)
                 await snapshot_transfer.receive(self._snapshots, spec, self._moving.link, line)
@@ -301,7 +302,7 @@ class Mover:
         stage = handover.next_stage(move.stage, peer=peer, copied=copied, troubled=failure is not None)
         if stage == move.stage:
             return
-        if failure is not None and move.stage != handover.RECEIVED:
+        if failure is not None and move.stage != handover.RECEIVED:  # after a complete copy, only the old host decides
             move = _changed(move, reason=failure.reason, message=failure.message)
         if stage == handover.RELEASED:
             self._allocation.count_time(running=False)
@@ -310,6 +311,7 @@ class Mover:
             move=_changed(move, stage=stage), made=self._record.made or stage == handover.RECEIVED
         )
         if self._line is not None:
+            # The new host goes on counting the guest's pause from this value. See `_on_peer_stage`.
             paused_ms = None
             if stage == handover.RELEASED and self._paused_at_ms:
                 paused_ms = self._around.clock.monotonic_ms() - self._paused_at_ms
