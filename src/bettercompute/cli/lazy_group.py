@@ -42,16 +42,16 @@ class _LazyCommands(Mapping[str, Any]):
     def __getitem__(self, name: str) -> Any:
         if name not in self._cache:
             lazy_command = self._table[name]
-            module, _, attribute = lazy_command.where.partition(":")
-            target = getattr(import_module(module), attribute)
+            module_name, _, attribute = lazy_command.where.partition(":")
+            target = getattr(import_module(module_name), attribute)
             # The attribute is the command itself, or a dict of commands by name.
             target = target[name] if isinstance(target, Mapping) else target
             command = _build_command(name, target, takes_program=lazy_command.takes_program)
             self._cache[name] = command
             command.hidden = lazy_command.hidden
-            # `more` names further subcommands of this group, in a module that is slow to import.
-            if lazy_command.more:
-                table = dict.fromkeys(lazy_command.more.names, LazyCommand(lazy_command.more.where, summary=""))
+            # A group may have further subcommands in a module that is slow to import. Those stay lazy themselves.
+            if slow_subcommands := lazy_command.more:
+                table = dict.fromkeys(slow_subcommands.names, LazyCommand(slow_subcommands.where, summary=""))
                 command.commands = ChainMap(cast("Any", _LazyCommands(table)), command.commands)
         return self._cache[name]
 
@@ -84,7 +84,8 @@ class CommandGroup(TyperGroup):
             typer.echo(ctx.get_help())
             ctx.exit()
         if args[:1] == ["help"]:
-            # Drop the command's arguments: after them, `exec` and `script` would pass `--help` to the node.
+            # A group resolves the rest itself: `help nodes list` becomes `nodes help list`. A command loses its
+            # arguments, because after them `exec` and `script` would pass `--help` to the node.
             is_group = isinstance(self.commands.get(args[1]), TyperGroup)
             args = [args[1], "help", *args[2:]] if is_group else [args[1], "--help"]
         # Accept a synonym for a verb, such as `create` for `add`.
@@ -153,6 +154,7 @@ class _LightCommandAdapter(Command):
         )
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Keep the arguments unparsed, for `invoke` to pass to argparse."""
         ctx.args = args
         return args
 

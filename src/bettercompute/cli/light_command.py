@@ -33,7 +33,7 @@ class TrailingArguments(Enum):
     """What follows the first argument of a command."""
 
     OURS = "options and arguments of the command"
-    PROGRAM = "options of the command, then a program with its own"
+    PROGRAM = "options of the command, then a program with its own"  # as in `exec NODE --api URL ls -l`
     EVERYTHING = "options and arguments of another program"
 
 
@@ -102,6 +102,7 @@ class LightCommand:
         parser = self.parser()
         parser.add_argument("--help", "-h", action="store_true")
         if self.rest is not TrailingArguments.OURS:
+            # `REMAINDER` takes the first argument and all after it, so another program's options are not read as ours.
             parser.add_argument("words", nargs=argparse.REMAINDER)
             options, unknown = parser.parse_known_args(arguments)
             words = _without_leading_separator(options.words)

@@ -71,7 +71,9 @@ class LiveOutput:
         for command_id, node_id in islice(waiting.items(), FOLLOWED_MAX):
             self._followed.setdefault(command_id, _OutputCursor(node_id))
         path = path_of("batches", batch_id, "output")
-        while waiting:  # `waiting` does not change here: the loop ends with the first answer that has no new output
+        if not waiting:
+            return
+        while True:  # until a response has no new output
             offsets = [
                 f"{command_id}:{self._followed[command_id].next_offset}" for command_id in self._ids_to_poll(waiting)
             ]
@@ -119,7 +121,10 @@ def describe_progress(progress: dict[str, Any] | None) -> str:
     if not progress:
         return ""
     done, total = int(progress.get("done", 0)), int(progress.get("total", 0))
-    share = f"{min(100, 10 * (10 * done // total))} %" if total else ""
+    share = ""
+    if total:
+        whole_tenths = 10 * done // total
+        share = f"{min(100, 10 * whole_tenths)} %"
     return output.printable(" ".join(part for part in (progress.get("stage", ""), share) if part))
 
 
@@ -127,7 +132,7 @@ class RunProgress:
     """Shows a run's progress: a bar on a terminal, otherwise a line per node, and nothing with `quiet`."""
 
     def __init__(self, total: int, *, kind: str, quiet: bool, lines: bool = True) -> None:
-        self._lines = lines and not quiet
+        self._wants_line_per_node = lines and not quiet
         self._bar = _progress_bar(total, kind=kind) if not quiet and sys.stderr.isatty() else None
 
     def __enter__(self) -> RunProgress:
@@ -142,7 +147,7 @@ class RunProgress:
     @property
     def names_nodes(self) -> bool:
         """Return whether a line is printed for each finished node. If not, callers need only call `advance`."""
-        return self._lines and self._bar is None
+        return self._wants_line_per_node and self._bar is None
 
     def __call__(self, node_id: str, state: str) -> None:
         """Count one finished command."""

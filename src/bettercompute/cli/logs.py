@@ -93,7 +93,9 @@ def logs(
 
 def _print_all(client: ApiClient, body: dict[str, Any]) -> dict[str, Any]:
     """Run the command, print its output as it comes, and return the finished command."""
-    # An interrupted request may have created the command. Repeating it with this key returns the command's id.
+    [node_id] = body["nodes"]
+    # Ctrl-C may interrupt the request after it has created the command. To cancel that command, `_cancel` then
+    # repeats the request with this key, which returns the command's id.
     key = system_world().ids.uuid7()
     command_id = ""
     ended = False
@@ -102,8 +104,9 @@ def _print_all(client: ApiClient, body: dict[str, Any]) -> dict[str, Any]:
         command_id = batch["commands"][0]["id"]
         offline_nodes = batch["without_session"]
         if offline_nodes:
-            output.fail(f"{body['nodes'][0]} is not connected: nothing can be read", code=output.EXIT_UNAVAILABLE)
-        printer, explainer = _OutputPrinter(client, command_id), _WaitExplainer(client, body["nodes"][0], command_id)
+            output.fail(f"{node_id} is not connected: nothing can be read", code=output.EXIT_UNAVAILABLE)
+        printer = _OutputPrinter(client, command_id)
+        explainer = _WaitExplainer(client, node_id, command_id)
         while True:
             command: dict[str, Any] = retry_unavailable(lambda: client.get(path_of("commands", command_id)))
             ended = command["state"] in TERMINAL

@@ -62,7 +62,7 @@ def targets_of(names: Sequence[str | None], *, selector: str | None, all_nodes: 
 
 
 def change(client: ApiClient, verb: str, body: dict[str, Any], group: NodeGroup, *, done: str) -> None:
-    """Send one request for all nodes, and print what it did. `done` is the past tense of `verb`."""
+    """Label, lock or unlock all nodes in one request, as `verb` says, and print the result. `done` is its past form."""
     targets = group.targets
     if group.dry_run or confirmation.should_prompt(yes=group.yes):
         preview = _post(client, verb, body | targets | {"dry_run": True})
@@ -71,13 +71,7 @@ def change(client: ApiClient, verb: str, body: dict[str, Any], group: NodeGroup,
             _note_locks(preview, verb)
             _print_preview(nodes, verb, json=group.json)
             return
-        # `nodes_by_reason` groups the locked nodes by the reason given for their lock. With several reasons, the user
-        # may be lifting locks that were set for another purpose.
-        if verb == "unlock" and len(preview["nodes_by_reason"]) > 1:
-            _note_locks(preview, verb)
-            confirmation.confirm_nodes(f"this unlocks {_describe_nodes(nodes)}, whatever their reasons", len(nodes))
-        elif len(nodes) > UNCONFIRMED_NODES_MAX:
-            confirmation.confirm_nodes(f"this {verb}s {_describe_nodes(nodes)}", len(nodes))
+        _confirm_if_risky(preview, verb)
         targets = {"nodes": nodes}  # change only the previewed nodes, even if more match by now
     answer = _post(client, verb, body | targets)
     unchanged = set(answer["unchanged"])
@@ -90,6 +84,17 @@ def change(client: ApiClient, verb: str, body: dict[str, Any], group: NodeGroup,
         if unchanged and verb == "unlock":
             output.note(f"not locked before: {_describe_nodes(answer['unchanged'])}")
     _note_locks(answer, verb)
+
+
+def _confirm_if_risky(preview: dict[str, Any], verb: str) -> None:
+    nodes = preview["nodes"]
+    # `nodes_by_reason` groups the locked nodes by the reason given for their lock. With several reasons, the user
+    # may be lifting locks that were set for another purpose.
+    if verb == "unlock" and len(preview["nodes_by_reason"]) > 1:
+        _note_locks(preview, verb)
+        confirmation.confirm_nodes(f"this unlocks {_describe_nodes(nodes)}, whatever their reasons", len(nodes))
+    elif len(nodes) > UNCONFIRMED_NODES_MAX:
+        confirmation.confirm_nodes(f"this {verb}s {_describe_nodes(nodes)}", len(nodes))
 
 
 def _note_locks(answer: dict[str, Any], verb: str) -> None:

@@ -93,14 +93,13 @@ def list_nodes(
     if json:
         output.print_json_lines(nodes)
         return
+    # `nodes` is lazy and stays unread here, because the table has a more compact route.
     output.print_table(
         [column for column, _ in LISTED],
         chain.from_iterable(output.each(_table_pages(client, filters))),
         order=("node", "state", "standing", "seen", "host", "address", "system", "site", "role", "daemon", "gateway"),
         wide=wide,
-        empty=(lambda: _no_match_message(client, filters))
-        if any(filters.values())
-        else "no nodes: create a join token with `better-compute join-tokens create`, then run `bcd join` on a machine",
+        empty=lambda: _empty_list_message(client, filters),
     )
 
 
@@ -120,6 +119,7 @@ def _table_pages(client: ApiClient, filters: dict[str, str | None]) -> Iterator[
 
 
 def _row_cells(row: Sequence[Any]) -> Sequence[object]:
+    """Turn a row of /v1/node-table into the cells that `LISTED` would make from the full node."""
     node_id, state, flags, site, role, daemon, gateway, epoch, age_ms, host, address, os_id, os_version, *_ = row
     standing = ",".join(name for name, bit in _FLAGS.items() if flags & bit) if flags else "-"
     session = (daemon or "-", gateway or "-", epoch, format_age(age_ms))
@@ -130,7 +130,10 @@ def _host(node: dict[str, Any]) -> dict[str, str]:
     return node.get("host") or {}
 
 
-def _no_match_message(client: ApiClient, filters: dict[str, str | None]) -> str:
+def _empty_list_message(client: ApiClient, filters: dict[str, str | None]) -> str:
+    if not any(filters.values()):
+        fix = "create a join token with `better-compute join-tokens create`, then run `bcd join` on a machine"
+        return f"no nodes: {fix}"
     parts = [f"site={filters['site']}" if filters["site"] else None, filters["selector"]]
     selector = ",".join(part for part in parts if part)
     typo_hint = output.run(lambda: likely_label(client, selector)) if selector else ""
@@ -161,12 +164,12 @@ def _daemon(version: str | None, software: dict[str, Any]) -> str | None:
 def _print_node(node: dict[str, Any]) -> None:
     session, inventory, host = node["session"], node["inventory"], _host(node)
     kernel = f"kernel {host['kernel']}" if host.get("kernel") else ""
+    state_age = f" for {_since(node['state_changed_at'])}" if node["state_changed_at"] else ""
+    state_reason = f" ({node['state_reason']})" if node["state_reason"] else ""
     output.print_facts(
         {
             "node": node["node_id"],
-            "state": node["state"]
-            + (f" for {_since(node['state_changed_at'])}" if node["state_changed_at"] else "")
-            + (f" ({node['state_reason']})" if node["state_reason"] else ""),
+            "state": f"{node['state']}{state_age}{state_reason}",
             **standing_facts(node),
             "host": host.get("hostname"),
             "address": host.get("address"),
@@ -177,11 +180,10 @@ def _print_node(node: dict[str, Any]) -> None:
             "joined": dated(node["joined_at"]),
         }
     )
+    age_ms = session["last_seen_age_ms"]
     output.print_facts(
         {
-            "seen": format_age(session["last_seen_age_ms"]) + " ago"
-            if session["last_seen_age_ms"] is not None
-            else "never: start `bcd node` on the machine",
+            "seen": "never: start `bcd node` on the machine" if age_ms is None else f"{format_age(age_ms)} ago",
             "gateway": session["gateway_id"],
             "connected": dated(session["connected_at"]),
             "disconnected": dated(session["disconnected_at"]) if node["state"] != "connected" else None,
@@ -236,12 +238,11 @@ def _health(node: dict[str, Any]) -> dict[str, object]:
         + (f", newest statement {relative(node['attested_at'])}" if node["attested_at"] else "")
     )
     if node["spec_generation"]:
-        converged = node["applied_generation"] >= node["spec_generation"]
-        facts["spec"] = f"generation {node['spec_generation']}, " + (
-            "applied"
-            if converged
-            else f"node is at {node['applied_generation']}: `specs show {node['node_id']}` says why"
-        )
+        if node["applied_generation"] >= node["spec_generation"]:
+            progress = "applied"
+        else:
+            progress = f"node is at {node['applied_generation']}: `specs show {node['node_id']}` says why"
+        facts["spec"] = f"generation {node['spec_generation']}, {progress}"
     return facts
 
 
@@ -324,7 +325,8 @@ def events(
         query = {"limit": min(limit - len(items), 500), "before": before}
         page = output.run(partial(client.get, path_of("nodes", node_id, "events"), **query))
         items += page["items"]
-        gaps, before = page["gaps"], page["next"]
+        gaps = page["gaps"]
+        before = page["next"]
         if before is None:
             break
     for gap in reversed(gaps):
@@ -394,9 +396,8 @@ def standing_facts(node: dict[str, Any]) -> dict[str, str]:
         end = f"until {dated(lock['until'])}" if lock["until"] else "until it is unlocked"
         facts["locked"] = f"{end}, by {lock['by']}" + (f": {lock['reason']}" if lock["reason"] else "")
     if revoked := node["revoked"]:
-        facts["revoked"] = f"{dated(revoked['at'])}, by {revoked['by']}" + (
-            f": {revoked['reason']}" if revoked["reason"] else ""
-        )
+        why = f": {revoked['reason']}" if revoked["reason"] else ""
+        facts["revoked"] = f"{dated(revoked['at'])}, by {revoked['by']}{why}"
     if quarantined := node["quarantined"]:
         facts["quarantined"] = f"{dated(quarantined['at'])}: {quarantined['reason']}"
     return facts

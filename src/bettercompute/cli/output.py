@@ -138,10 +138,11 @@ def print_facts(facts: Mapping[str, object], *, title: str = "") -> None:
     if title and shown:
         console.print(f"\n{title}", style="bold", markup=False)
     width = max((len(name) for name in shown), default=0)
-    indent = "  " * bool(title)
+    indent = "  " if title else ""
     for name, value in shown.items():
         # Indent every line of a value, so that it cannot pose as another field.
-        lines = f"\n{indent}{'':<{width}}  ".join(value.splitlines())
+        line_break = "\n" + indent + " " * (width + 2)
+        lines = line_break.join(value.splitlines())
         console.print(f"{indent}{name:<{width}}  {lines}", markup=False)
 
 
@@ -209,7 +210,8 @@ def report(error: BetterComputeError | OSError, *, about: str = "") -> int:
     subject = f"{about}: " if about else ""
     if isinstance(error, BetterComputeError):
         print_error(subject + _with_option_names(error.message))
-        if "--json" in takewhile(lambda word: word != "--", sys.argv):  # ignore a remote program's arguments
+        own_arguments = takewhile(lambda word: word != "--", sys.argv)  # those after `--` are a remote program's
+        if "--json" in own_arguments:
             parts = {name: redacted(getattr(error, name)) for name in ("reason", "code", "problem", "fix")}
             sys.stderr.write(json_line(parts) + "\n")
         return exit_code_of(error)
@@ -220,11 +222,14 @@ def report(error: BetterComputeError | OSError, *, about: str = "") -> int:
 
 
 def _with_option_names(sentence: str) -> str:
-    """Replace the request field names in an API error with the options that the user typed."""
+    """Replace the request field names in an API error with the options that the user typed.
+
+    For example, after `--ttl 90s` the error "ttl_ms is 90000 (90s)" becomes "--ttl is 90s".
+    """
     typed_options = {argument.partition("=")[0] for argument in sys.argv[1:] if argument.startswith("--")}
     has_duration_option = False
 
-    def option(found: re.Match[str]) -> str:
+    def typed_option_for(found: re.Match[str]) -> str:
         nonlocal has_duration_option
         # Turn a field into its option: `ttl_ms` becomes --ttl, and `size_bytes` becomes --size-bytes or --size.
         name = "--" + found[0].removesuffix("_ms").replace("_", "-")
@@ -235,7 +240,7 @@ def _with_option_names(sentence: str) -> str:
         has_duration_option = has_duration_option or found[0].endswith("_ms")
         return name
 
-    named = _FIELD.sub(option, sentence)
+    named = _FIELD.sub(typed_option_for, sentence)
     # The user typed a duration and not milliseconds, so shorten "90000 (90s)" to "90s".
     return _MILLISECONDS_WITH_DURATION.sub(r"\1", named) if has_duration_option else named
 

@@ -131,7 +131,8 @@ def issue_gateway(
             f"warning: the new certificate does not list {', '.join(dropped)}, so nodes that dial it cannot reconnect; "
             f"if any do, repeat the command with --san {' --san '.join(map(shlex.quote, all_names))}"
         )
-    if all(name.startswith("*.") for name in names):
+    has_only_wildcards = all(name.startswith("*.") for name in names)
+    if has_only_wildcards:
         output.note("nodes cannot dial such a name: set advertise_url under [gateway] in the configuration")
     if export_folder is not None:
         output.note(f"copy {export_folder.folder} to the gateway's host as its key folder ([pki] dir)")
@@ -148,7 +149,7 @@ def renew(config: ConfigFile = None, folder: KeyDir = None, json: Json = False) 
     from bettercompute.system import system_world
 
     keys = output.run(lambda: key_folder(config, folder))
-    # Maps each file's stem to its new certificate, or to the `Refused` error that prevented the renewal.
+    # `outcomes` maps each file's stem to its new certificate, or to the `Refused` error that prevented the renewal.
     outcomes = output.run(lambda: certificate_renewal.renew(keys, world=system_world(), force=True))
     if not outcomes:
         output.fail(
@@ -165,6 +166,7 @@ def renew(config: ConfigFile = None, folder: KeyDir = None, json: Json = False) 
     else:
         output.print_table(("renewed", "valid until"), list(renewed.items()), empty="nothing was renewed")
     problems = [outcome.message for outcome in outcomes.values() if isinstance(outcome, Refused)]
+    # A certificate has no outcome if its issuer's key is kept elsewhere. That is a problem only once it has expired.
     for stem, kind in certificate_renewal.list_certificates(keys).items():
         if stem not in outcomes:
             output.note(f"{stem}.pem was not renewed: {kind.fix}")

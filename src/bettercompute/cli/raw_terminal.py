@@ -53,7 +53,7 @@ class WindowModes:
     """Remembers which terminal modes a program has changed."""
 
     def __init__(self) -> None:
-        self._changed: dict[bytes, bytes] = {}
+        self._restore_sequence_by_mode: dict[bytes, bytes] = {}
         self._partial_sequence = b""
 
     def watch(self, output: memoryview) -> None:
@@ -64,16 +64,17 @@ class WindowModes:
             for mode in modes.split(b";"):
                 if mode in _AT_PROMPT:
                     normal_state, restore_sequence = _AT_PROMPT[mode]
-                    self._changed.pop(mode, None)
+                    # Remove it first, so that the dict stays in the order of the latest changes.
+                    self._restore_sequence_by_mode.pop(mode, None)
                     if new_state != normal_state:
-                        self._changed[mode] = restore_sequence
+                        self._restore_sequence_by_mode[mode] = restore_sequence
         # Keep the last escape sequence for the next call, in case this chunk ends in the middle of it.
         start = text.rfind(b"\x1b", max(0, len(text) - _SEQUENCE_BYTES_MAX))
         self._partial_sequence = text[start:] if start >= 0 else b""
 
     def restoring(self) -> bytes:
         """Return the sequences that undo all changes, in reverse order."""
-        return b"".join(reversed(self._changed.values()))
+        return b"".join(reversed(self._restore_sequence_by_mode.values()))
 
 
 class UserDisconnected(Unavailable):
@@ -98,7 +99,7 @@ class EscapeKeys:
                 self._tilde_pending = False
                 if key == ord("."):
                     raise UserDisconnected("disconnected with `~.`: the remote program is terminated")
-                sent += b"~"
+                sent += b"~"  # the withheld tilde was no escape, or is the one that `~~` stands for
                 if key == ord("~"):
                     self._at_line_start = False
                     continue
@@ -121,7 +122,10 @@ class RawTerminal:
         self._keyboard, self._window = keyboard, window
         self.modes = WindowModes()
         self.cut_off = True
-        """True until the caller clears it on a normal exit. The cursor may be mid-line, so restoring adds a newline."""
+        """Whether the remote program was cut off, perhaps mid-line, so that restoring must add a newline.
+
+        The caller sets it to False when the program has exited normally.
+        """
         self._saved: list[Any] = []
         self._handlers: dict[signal.Signals, Any] = {}
 
@@ -129,7 +133,7 @@ class RawTerminal:
         self._saved = termios.tcgetattr(self._keyboard)
         for number in _ENDING_SIGNALS:
             if signal.getsignal(number) is not signal.SIG_IGN:  # an ignored signal, as under nohup, stays ignored
-                self._handlers[number] = signal.signal(number, self._end)
+                self._handlers[number] = signal.signal(number, self._restore_and_die)
         self.apply()
         return self
 
@@ -155,7 +159,7 @@ class RawTerminal:
         finally:
             signal.signal(signal.SIGTTOU, previous_handler)
 
-    def _end(self, number: int, _frame: FrameType | None) -> None:
+    def _restore_and_die(self, number: int, _frame: FrameType | None) -> None:
         self._restore()
         end_by_signal(signal.Signals(number))
 

@@ -100,6 +100,7 @@ def render_recording(
     for identifier in (*names, *recorded_identifiers):
         anonymizer.add(identifier)
     anonymizer.learn([parts, verdicts])
+    # A part's name, its version of `bcd` and its count of omitted answers identify nobody, and stay as they are.
     anonymized_parts = [
         {key: part[key] for key in ("name", "bcd", "left_out")}
         | anonymizer.json({key: part[key] for key in ("node", "payload", "verdicts", "answers")})
@@ -150,7 +151,8 @@ def unpack_recordings(commands: Iterable[Mapping[str, Any]]) -> list[dict[str, A
     parts = []
     free_bytes = _UNPACKED_BYTES_MAX
     for command in commands:
-        node, result = command["node_id"], command.get("result") or {}
+        node = command["node_id"]
+        result = command.get("result") or {}
         # The result of a BMC command has its recording inside `contact`.
         if not (packed := result.get("contact", result).get("recording")):
             output.note(f"{node}: nothing was recorded, because {_why_not_recorded(command)}")
@@ -172,6 +174,7 @@ def unpack_recordings(commands: Iterable[Mapping[str, Any]]) -> list[dict[str, A
 
 def _why_not_recorded(command: Mapping[str, Any]) -> str:
     has_ended = command["state"] in {"succeeded", "failed"}
-    if has_ended and not (command.get("reason") or "").startswith("rejected"):
+    was_rejected = (command.get("reason") or "").startswith("rejected")
+    if has_ended and not was_rejected:  # it ran, but the node ignored the request to record
         return "its bcd is too old to record: upgrade it"
     return f"{command['kind']} has not run to its end"

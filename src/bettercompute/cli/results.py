@@ -34,6 +34,7 @@ Result = Mapping[str, Any]
 def print_outcome(commands: Sequence[dict[str, Any]]) -> None:
     """Print the results, then how many nodes succeeded, then the nodes that failed."""
     ordered = sorted(commands, key=lambda item: str(item["node_id"]))
+    # For a large run the caller fetches only the first results, so other successful commands have no `result` key.
     not_downloaded = sum(command["state"] == "succeeded" and "result" not in command for command in ordered)
     print_results([command for command in ordered if command.get("result")], unread=not_downloaded)
     failed = [command for command in ordered if command["state"] != "succeeded"]
@@ -42,17 +43,19 @@ def print_outcome(commands: Sequence[dict[str, Any]]) -> None:
     # Nodes that failed for the same reason share one line.
     nodes_by_outcome: dict[str, list[str]] = {}
     for command in failed:
-        if command["state"] in TERMINAL:
-            parts = (command["reason"], command["message"])
-            why = ": ".join(part for part in parts if part and part != command["state"])
-            outcome = command["state"] + (f" ({why})" if why else "")
-        else:
-            outcome = f"did not answer, the command is still {command['state']} ({command['id']})"
-        nodes_by_outcome.setdefault(outcome, []).append(command["node_id"])
+        nodes_by_outcome.setdefault(_describe_failure(command), []).append(command["node_id"])
     for outcome, node_ids in nodes_by_outcome.items():
         output.console.print(output.one_line(f"{', '.join(node_ids)}: {outcome}"), style="red", markup=False)
     if failed:
         output.note(f"details: better-compute commands show {failed[0]['id']}")
+
+
+def _describe_failure(command: dict[str, Any]) -> str:
+    state = command["state"]
+    if state not in TERMINAL:
+        return f"did not answer, the command is still {state} ({command['id']})"
+    why = ": ".join(part for part in (command["reason"], command["message"]) if part and part != state)
+    return f"{state} ({why})" if why else f"{state}"
 
 
 def print_results(commands: Sequence[dict[str, Any]], *, unread: int = 0) -> None:
@@ -153,8 +156,10 @@ def _dcgm(result: Result) -> str:
     """Count the outcomes, and name the tests that did not pass."""
     counts = []
     for status, word in (("fail", "failed"), ("pass", "passed"), ("warn", "warned"), ("skip", "skipped")):
-        if names := [test.get("name", "?") for test in result.get("tests", ()) if test.get("status") == status]:
-            counts.append(f"{len(names)} {word}" + ("" if status == "pass" else f": {', '.join(dict.fromkeys(names))}"))
+        names = [test.get("name", "?") for test in result.get("tests", ()) if test.get("status") == status]
+        if names:
+            which = "" if status == "pass" else f": {', '.join(dict.fromkeys(names))}"
+            counts.append(f"{len(names)} {word}{which}")
     return "; ".join(counts)
 
 
@@ -174,7 +179,8 @@ def _http(result: Result) -> str:
 
 def _script(result: Result) -> str:
     """Return the exit code, and the last line of what the program wrote."""
-    program_output = base64.b64decode((result.get("stdout") or result.get("stderr") or {}).get("data", ""))
+    stream = result.get("stdout") or result.get("stderr") or {}
+    program_output = base64.b64decode(stream.get("data", ""))
     *earlier_lines, last = program_output.decode(errors="replace").rstrip().split("\n")
     summary = f"exit code {result.get('exit_code', 0)}"
     summary += f", after {output.pluralize(len(earlier_lines), 'line')}" if earlier_lines else ""

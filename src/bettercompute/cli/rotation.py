@@ -117,12 +117,9 @@ def trust_version(
     """Show the trusted keys, and the nodes that do not hold the newest trust bundle or approver set."""
     client = output.run(lambda: ApiClient.from_environment(api))
     trust = output.run(lambda: client.get("/v1/pki/trust"))
+    every_node = output.run(lambda: list(client.pages("/v1/pki/trust/nodes")))
     # `behind`: the node lacks the newest trust bundle. `quorum_behind`: it lacks the current set of approvers.
-    nodes = [
-        node
-        for node in output.run(lambda: list(client.pages("/v1/pki/trust/nodes")))
-        if all_nodes or node["behind"] or node["quorum_behind"]
-    ]
+    nodes = [node for node in every_node if all_nodes or node["behind"] or node["quorum_behind"]]
     if json:
         output.print_json({**trust, "nodes": nodes})
         return
@@ -189,7 +186,7 @@ def _rotate(
             output.console.print(
                 f"{key['purpose']} {key['key_sha256'][:SHOWN_CHARACTERS]} is {key['stage']}", markup=False
             )
-    if rotated["left_behind"]:
+    if rotated["left_behind"]:  # the nodes of --except that would have blocked this stage
         output.note(
             f"left behind: {', '.join(rotated['left_behind'])}; if one of these returns and is refused, "
             "give it a new token (`bcd rejoin`)"
@@ -244,7 +241,10 @@ def _retire(client: ApiClient, folder: KeyFolder, purpose: Purpose, excepted: Se
 
 
 def _catch_up(client: ApiClient, folder: KeyFolder, purpose: Purpose, stage: StageName) -> None:
-    """Rename the key files to match the database, which differs from them after an interrupted switch, for example."""
+    """Rename the key files to match the database, before `stage` begins.
+
+    For example, a switch that was interrupted after its API request has changed the database, but not yet the files.
+    """
     from bettercompute.pki.rotation import KeyStage, RotationStep
     from bettercompute.server.certificate_renewal import issuing_lock
     from bettercompute.services import rotation_files

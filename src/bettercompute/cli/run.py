@@ -233,20 +233,21 @@ def begin(
             _print_preview(preview, run_options)
         return None
     is_one_node = len(body.get("nodes", ())) == 1
+    is_script = body["kind"].startswith("script.")
     # Do not list the affected customers for a script: most scripts disturb nobody, and stderr is for their output.
-    lists_affected = not body["kind"].startswith("script.")
-    may_need_prompt = lists_affected or not is_one_node  # only a script on one node never does
+    lists_affected = not is_script
+    may_need_prompt = not (is_script and is_one_node)
     if may_need_prompt and confirmation.should_prompt(yes=run_options.yes):
         preview = _preview(client, body, run_options)
-        confirmed = _confirm(preview, run_options, is_one_node=is_one_node)
-        if confirmed:
-            lists_affected = False  # the prompt has dealt with them
-            body = _limited_to_confirmed(body, confirmed, matched_count=len(preview["nodes"]))
+        confirmed_nodes = _confirm_if_disruptive(preview, run_options, is_one_node=is_one_node)
+        if confirmed_nodes:
+            lists_affected = False  # the prompt has already listed them
+            body = _limited_to_confirmed(body, confirmed_nodes, matched_count=len(preview["nodes"]))
     if body.get("not_before_ms"):
         output.note(_delay_sentence(body["not_before_ms"]))
     if run_options.is_rollout:
         rollout = output.run(lambda: _if_rollouts_supported(lambda: begin_rollout(client, body, run_options)))
-        if rollout is None:
+        if rollout is None:  # the control plane is too old for rollouts
             return _begin_client_driven(client, body, run_options)
         if lists_affected:
             _note_affected(rollout)
@@ -285,7 +286,7 @@ def _begin_batch(
     return StartedRun(client=client, body=body, state=state)
 
 
-def _confirm(preview: dict[str, Any], run_options: RunOptions, *, is_one_node: bool) -> list[str]:
+def _confirm_if_disruptive(preview: dict[str, Any], run_options: RunOptions, *, is_one_node: bool) -> list[str]:
     """Prompt if the run interrupts many nodes or a customer. Return the confirmed nodes, or [] without a prompt."""
     skipped = _skipped(preview, run_options)
     nodes = [item["node_id"] for item in preview["nodes"] if item["node_id"] not in skipped]
@@ -338,11 +339,9 @@ def begin_rollout(client: ApiClient, body: dict[str, Any], run_options: RunOptio
         request["skip_occupied"] = True
     if run_options.not_after is None:
         request = _without(request, "not_after_ms")  # its default depends on the window
-    request |= {
-        name: text
-        for name, text in (("canary", run_options.canary), ("window", run_options.window))
-        if text is not None
-    }
+    for name, text in (("canary", run_options.canary), ("window", run_options.window)):
+        if text is not None:
+            request[name] = text
     for name, text in (("soak", run_options.soak), ("pause", run_options.pause), ("watch", run_options.watch)):
         if text is not None:
             request[f"{name}_ms"] = _rollout_duration_ms(text, option=f"--{name}")
@@ -368,6 +367,7 @@ def _if_rollouts_supported(request: Callable[[], dict[str, Any]]) -> dict[str, A
 
 
 def _announce_rollout(client: ApiClient, rollout: dict[str, Any], run_options: RunOptions) -> StartedRun | None:
+    """Say whether a new rollout needs approval, and return it as a run. With --detach, print its id and return None."""
     if rollout["approvals_required"]:
         lifetime = datetime.fromisoformat(rollout["not_after"]) - datetime.fromisoformat(rollout["created_at"])
         within = format_duration(round(lifetime.total_seconds()) * 1000)
@@ -456,7 +456,7 @@ def _drive(started: StartedRun, *, json: bool) -> None:
     try:
         output.run(lambda: _wait_for_commands(started, quiet=json))
         have_succeeded = _print_commands(started.results(), json=json)
-    except typer.Exit:
+    except typer.Exit:  # `output.run` raises it for Ctrl-C and for errors of the API
         stop_waiting(client, state)
         raise
     report_unstarted(client, state)
@@ -627,10 +627,10 @@ def _print_preview(preview: dict[str, Any], run_options: RunOptions) -> None:
     skipped = _skipped(preview, run_options)
     if run_options.json:
         for node in preview["nodes"]:
-            occupancy = occupancy_by_node.get(node["node_id"])
-            output.print_json(
-                node | {"occupancy": occupancy, "skipped": node["node_id"] in skipped} if occupancy else node
-            )
+            if occupancy := occupancy_by_node.get(node["node_id"]):
+                output.print_json(node | {"occupancy": occupancy, "skipped": node["node_id"] in skipped})
+            else:
+                output.print_json(node)
         return
     notes = {
         name: ("skipped: " if name in skipped else "") + occupancy["message"]

@@ -60,6 +60,8 @@ BEGINS_WITHIN_S: Final = 10.0
 # The same limit for a command that was sent to a connected node. It is longer, because the command or its answer may be
 # delayed by a slow link. A node that is really unresponsive loses its session within 35 s.
 _SENT_BEGINS_WITHIN_S: Final = 300.0
+# No silence lasts this long, so this turns the check for such commands off until the next result resets it.
+_NOT_BEFORE_NEXT_RESULT: Final = math.inf
 # After this long without an update, print the nodes that are still running.
 STRAGGLERS_AFTER_S: Final = 30.0
 # After Ctrl-C, nodes have this long to report how their programs ended.
@@ -306,8 +308,8 @@ class _RunFollower:
         # `waiting` maps the id of each unfinished command to its node.
         [command_id] = self._state.waiting
         # Live output merges stdout and stderr. When redirected they must stay separate, so wait for the final result.
-        on_terminal = not json and self._folder is None and sys.stdout.isatty() and sys.stderr.isatty()
-        live = LiveStreams(self._client) if on_terminal else None
+        prints_live = not json and self._folder is None and sys.stdout.isatty() and sys.stderr.isatty()
+        live = LiveStreams(self._client) if prints_live else None
         self._follow(live=live, quiet=True)
         command = output.run(lambda: retry_unavailable(lambda: self._client.get(path_of("commands", command_id))))
         failure = describe_failure(command, left_out=self._skip_reasons)
@@ -420,7 +422,7 @@ class _RunFollower:
         """
         slow_node = self._slow_node() if silent_s < _SENT_BEGINS_WITHIN_S else ""
         if not slow_node:
-            self._next_check_after_s = math.inf  # do not look again before the next result
+            self._next_check_after_s = _NOT_BEFORE_NEXT_RESULT
             self._skip_unstarted()
             return
         is_first_postponement = self._next_check_after_s == BEGINS_WITHIN_S
@@ -449,7 +451,8 @@ class _RunFollower:
         if not unacked:
             return
         pending = [command_id for command_id, command_state in unacked.items() if command_state == "pending"]
-        # `state.away` has the nodes that were offline at the start. Put them last: their reason is easy to guess.
+        # Only `EXPLAINED_MAX` reasons are fetched. The nodes that were offline at the start (`state.away`) go last,
+        # because their reason is easy to guess.
         pending.sort(key=lambda command_id: state.waiting[command_id] in state.away)
         reasons = {command_id: self._pending_reason(command_id) for command_id in pending[:EXPLAINED_MAX]}
         path = path_of("batches", batch_id, "cancel")
@@ -458,15 +461,17 @@ class _RunFollower:
         sent = set(answer["requested"])
         for command_id in [*answer["cancelled"], *answer["requested"]]:
             node_id = state.waiting.pop(command_id, None)
-            if node_id is not None:
+            if node_id is None:
+                continue
+            state.failed += 1
+            # A command that was sent may have run, so the report must not claim that it did not begin.
+            if command_id not in sent:
                 is_offline = node_id in state.away and unacked.get(command_id) == "pending"
                 default_reason = NOT_CONNECTED if is_offline else "its node does not answer"
-                # A command that was sent may have run, so the report must not claim that it did not begin.
-                if command_id not in sent:
-                    self._skip_reasons[command_id] = reasons.get(command_id, default_reason)
-                state.failed += 1
+                self._skip_reasons[command_id] = reasons.get(command_id, default_reason)
 
     def _pending_reason(self, command_id: str) -> str:
+        """Return why a command has not been sent to its node, as the report words it."""
         try:
             reasons = self._client.get(path_of("commands", command_id, "why"))["reasons"]
         except BetterComputeError:
@@ -474,9 +479,10 @@ class _RunFollower:
         if self._state.waiting[command_id] in self._state.away:
             # Without the node's name, so that the report folds these nodes into one line.
             restrictions = {"node-locked": "its node is locked", "node-revoked": "its node is revoked"}
-            return next(
-                (restrictions[reason["code"]] for reason in reasons if reason["code"] in restrictions), NOT_CONNECTED
-            )
+            for reason in reasons:
+                if reason["code"] in restrictions:
+                    return restrictions[reason["code"]]
+            return NOT_CONNECTED
         return str(reasons[0]["sentence"]) if reasons else "its node did not accept it"
 
 

@@ -86,9 +86,8 @@ def check(
     skipped = options.split_comma_values(text.lower() for text in skip) if skip else None
     full_options |= drop_unset_fields({"skip": skipped, "wait_ms": step_timeout})
     _validate_full_options(full_options, full=full)
-    request = drop_unset_fields(
-        {"nodes": targets.get("node_ids"), "selector": selector, "payload": record and {"record": True}}
-    )
+    payload = {"record": True} if record else None
+    request = drop_unset_fields({"nodes": targets.get("node_ids"), "selector": selector, "payload": payload})
     client = ApiClient.from_environment(api)
     batch = selector_hints.post(
         client, "/v1/commands", request | {"kind": "capacity.check", "not_after_ms": _CHECK_BEGINS_WITHIN_MS}
@@ -151,15 +150,16 @@ def _with_full_check(api: str | None, result: Mapping[str, Any], full_options: M
     check_options = full_check.FullCheckOptions(**full_options)
     full_findings = full_check.run(api, result["node_id"], check_options, faults=quick_problems)
     combined = [*quick_problems, *full_findings]
-    # `ok` decides the exit code, and ignores the steps that `--skip` names. `outcome` and `summary` count them.
-    relevant = [finding for finding in combined if not check_options.allows_skipping(finding)]
+    required = [finding for finding in combined if not check_options.allows_skipping(finding)]
+    # After `--skip gpu` on a sound host, `ok` is true and so the exit code is 0, but `outcome` and `summary` still say
+    # that a step was skipped.
     return {
         **result,
-        "ok": result["ok"] and findings.outcome_of(relevant) == findings.OK,
+        "ok": result["ok"] and findings.outcome_of(required) == findings.OK,
         "checks": [*result["checks"], *full_findings],
         "outcome": findings.outcome_of(combined) if result["ok"] else findings.FAILED,
         "summary": findings.summary(combined),
-        "not_tried": [finding for finding in relevant if finding["outcome"] == findings.SKIPPED],
+        "not_tried": [finding for finding in required if finding["outcome"] == findings.SKIPPED],
     }
 
 
@@ -172,7 +172,7 @@ def _print_summary(result: Mapping[str, Any]) -> None:
 
 
 def _result_of(command: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the checks of a command. A command without a result gets one failed check that says why."""
+    """Return a node's result from its command. A command that failed without findings gets one that says why."""
     empty = dict.fromkeys(("name", "runtime", "outcome", "reason", "message"), "")
     checks = [empty | finding for finding in (command.get("result") or {}).get("checks", ())]
     is_ok = command["state"] == "succeeded"

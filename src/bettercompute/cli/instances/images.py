@@ -184,17 +184,17 @@ def add(
         _print_build(image, "", json=json)
         added.append(image)
     if added:
-        _advise(client, added[0], json=json)
+        _print_prices_and_next_step(client, added[0], json=json)
     if exit_code:
         raise typer.Exit(exit_code)
 
 
 def _parse_licences(values: list[str] | None) -> list[str] | None:
+    """Return the request's `licences`: an empty list for `--licence none`, and None if the option is not given."""
     return [] if values == ["none"] else values or None
 
 
-def _advise(client: ApiClient, image: Image, *, json: bool) -> None:
-    """Print the prices of an image's licences, and the command to run next."""
+def _print_prices_and_next_step(client: ApiClient, image: Image, *, json: bool) -> None:
     prices = client.get("/v1/prices") if image.get("licences") else {}
     for name in image.get("licences", ()):
         if price := prices["licences"].get(name):
@@ -203,9 +203,15 @@ def _advise(client: ApiClient, image: Image, *, json: bool) -> None:
             fix = f"run `better-compute prices set --licence {name}=PRICE`"
             output.note(f"warning: the licence {name} has no price, so it is free: {fix}")
     if not json:
-        create = f"instances create NAME {'--iso' if image['format'] == 'iso' else '--image'} {image['name']}"
-        create += f" --owner {image['owner']}" if image.get("owner") else ""
-        output.note(f"next: better-compute {'machines inspect NAME' if image['format'] == 'ramdisk' else create}")
+        output.note(f"next: better-compute {_next_command(image)}")
+
+
+def _next_command(image: Image) -> str:
+    if image["format"] == "ramdisk":
+        return "machines inspect NAME"
+    option = "--iso" if image["format"] == "iso" else "--image"
+    owner = f" --owner {image['owner']}" if image.get("owner") else ""
+    return f"instances create NAME {option} {image['name']}{owner}"
 
 
 def _warn_about(build: Build, *, has_checksum_file: bool) -> None:
@@ -286,7 +292,7 @@ def publish(
     else:
         facts = f"template for {image['owner'] or 'all customers'}, {_CLOUD_INIT_LABELS[image['cloud_init']]}"
         output.console.print(f"{image['name']}: {facts}, disk {format_size(image['disk_bytes'])}", markup=False)
-    _advise(client, image, json=json)
+    _print_prices_and_next_step(client, image, json=json)
 
 
 @app.command()
@@ -394,8 +400,9 @@ def list_images(
         empty = f"no backups: `better-compute instances backup {backup_of}` makes one"
         del columns["url"], columns["format"], columns["firmware"], columns["sha256"]
     columns, found = _with_backup_columns(columns, found)
-    # The columns added from here on come last in piped output, so that scripts' column numbers stay valid.
-    first_columns: list[str] = []  # those that a terminal shows first
+    # The remaining columns are appended, so that a script's column numbers stay valid in piped output. A terminal
+    # shows `first_columns` before all others.
+    first_columns: list[str] = []
     if backup_of is None and any(image.get("title") or is_in_backup_storage(image) for image in found):
         columns |= {"title": "title", "copy": "copy"}
         found = [image | {"title": image.get("title") or None, "copy": _has_copy_cell(image)} for image in found]
@@ -415,8 +422,9 @@ def _with_backup_columns(columns: _Columns, images: list[Image]) -> tuple[_Colum
     if not any(image.get("backup_of") or image.get("template") for image in images):
         return columns, images
     pairs = list(columns.items())
+    name_and_owner, other_columns = dict(pairs[:2]), dict(pairs[2:])
     rows = [image | {"volumes": len(image["volumes"] or ()) or None} | _kind_and_state(image) for image in images]
-    return dict(pairs[:2]) | _BACKUP_COLUMNS | dict(pairs[2:]), rows
+    return name_and_owner | _BACKUP_COLUMNS | other_columns, rows
 
 
 def _with_licence_columns(columns: _Columns, images: list[Image]) -> tuple[_Columns, list[Image]]:
@@ -533,12 +541,7 @@ def verify(
             output.print_json(image)
         # Only a successful verification updates `verified_at`.
         if wait is not None and backup["verified_at"] == at_start["backup"]["verified_at"]:
-            why = (
-                backup["message"] or f"the work goes on, and `better-compute images show {image['name']}` tells its end"
-            )
-            output.print_error(
-                f"backup {image['name']} is {'damaged' if backup['state'] == 'damaged' else 'not verified'}: {why}"
-            )
+            _print_not_verified(image)
             exit_code = exit_code or output.EXIT_FAILED
         elif not json:
             output.console.print(
@@ -546,6 +549,13 @@ def verify(
             )
     if exit_code:
         raise typer.Exit(exit_code)
+
+
+def _print_not_verified(image: Image) -> None:
+    name, backup = image["name"], image["backup"]
+    verdict = "damaged" if backup["state"] == "damaged" else "not verified"
+    why = backup["message"] or f"the work goes on, and `better-compute images show {name}` tells its end"
+    output.print_error(f"backup {name} is {verdict}: {why}")
 
 
 app.command("label")(labels.label_backup)

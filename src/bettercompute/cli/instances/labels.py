@@ -108,12 +108,11 @@ def label_volume(
 def _request(changes: Sequence[str] | None, title: str | None, *, replace: bool) -> dict[str, Any]:
     if not (changes or replace) and title is None:
         raise typer.BadParameter("nothing to change: give KEY=VALUE to set a label, KEY- to remove it, or --title")
-    removed = [text for text in changes or () if "=" not in text and text.endswith("-")]
-    others = [text for text in changes or () if text not in removed]
-    pairs = _pairs(others, fix="write KEY=VALUE to set one, or KEY- to remove it")
-    return drop_unset_fields(
-        {"title": title, "set": pairs, "remove": [text[:-1] for text in removed], "replace": replace}
-    )
+    removals = [text for text in changes or () if "=" not in text and text.endswith("-")]
+    assignments = [text for text in changes or () if text not in removals]
+    pairs = _pairs(assignments, fix="write KEY=VALUE to set one, or KEY- to remove it")
+    removed_keys = [text.removesuffix("-") for text in removals]
+    return drop_unset_fields({"title": title, "set": pairs, "remove": removed_keys, "replace": replace})
 
 
 def _pairs(texts: Sequence[str], *, fix: str) -> dict[str, str]:

@@ -58,7 +58,7 @@ def set_mac_address(
     """
     if mac_address is None and node is None:
         raise typer.BadParameter("nothing to change: give a MAC address or --node")
-    item = drop_unset_fields({"address": address, "mac_address": mac_address, "node_id": _node_id(node)})
+    item = _request_item(address, mac_address=mac_address, node=node)
     _send(api, [item], network=network, reserve=reserve, dry_run=False, json=json)
 
 
@@ -97,13 +97,8 @@ def import_list(
     if found.faults:
         raise typer.BadParameter(f"{file} has {output.pluralize(len(found.faults), 'bad row')}, so nothing was changed")
     hosts = _node_ids_by_server({row.server for row in found.rows.values()}, nodes or ())
-    items = [
-        drop_unset_fields(
-            {"address": row.address, "mac_address": row.mac_address, "node_id": _node_id(hosts[row.server])}
-        )
-        for row in found.rows.values()
-        if row.server in hosts
-    ]
+    selected_rows = [row for row in found.rows.values() if row.server in hosts]
+    items = [_request_item(row.address, mac_address=row.mac_address, node=hosts[row.server]) for row in selected_rows]
     if len(items) > REQUEST_MAX:
         raise typer.BadParameter(f"{file} has {len(items):,} addresses: split it into lists of {REQUEST_MAX:,}")
     for count, why in (
@@ -125,8 +120,9 @@ def _node_ids_by_server(servers: Collection[str], options: Sequence[str]) -> dic
     - One `--node NODE`: the list must have at most one server, which is that node.
     - `--node SERVER=NODE`, repeated: only these servers are selected.
     """
+    names_servers = any(server != "" for server in servers)  # a row without a server has an empty name there
     if not options:
-        if any(servers):  # a row without a server has an empty name there
+        if names_servers:
             output.note("the list's servers are taken as the names of hosts: --node SERVER=NODE translates them")
         return {server: server or None for server in servers}
     listed = ", ".join(map(shown, sorted(servers)[:5]))
@@ -139,17 +135,17 @@ def _node_ids_by_server(servers: Collection[str], options: Sequence[str]) -> dic
     for server, _, node in (option.rpartition("=") for option in options):
         has_other_node = server in hosts and hosts[server] != node
         if server not in servers or not node or has_other_node:
-            fix = f"name one host for each of {listed}" if any(servers) else "it names no servers, so give --node NODE"
+            fix = f"name one host for each of {listed}" if names_servers else "it names no servers, so give --node NODE"
             raise typer.BadParameter(f"--node {shown(f'{server}={node}')} does not fit the list: {fix}")
         hosts[server] = node
     return hosts
 
 
-def _node_id(node: str | None) -> str | None:
-    """Return the value of `--node` as the API takes it, where an empty string means any host."""
+def _request_item(address: str, *, mac_address: str | None, node: str | None) -> dict[str, Any]:
     if node == "":  # as from a shell variable that is not set
         raise typer.BadParameter("--node is empty: name a host, or give `any`")
-    return "" if node == _ANY else node
+    node_id = "" if node == _ANY else node  # the API's value for any host is empty
+    return drop_unset_fields({"address": address, "mac_address": mac_address, "node_id": node_id})
 
 
 def _send(
@@ -169,7 +165,7 @@ def _send(
         _print(response["items"], wide=False)
     if dry_run:
         output.note("this was a dry run, and nothing was changed")
-    # Maps the id of each instance that has not received the change to the reason.
+    # `not_updated` has a reason for each instance that has not received the change, by the instance's id.
     if not_updated := response["not_updated"]:
         for problem in not_updated.values():
             output.note(problem)

@@ -64,7 +64,7 @@ class MacList:
 
     def add(self, place: str, cells: Mapping[str, str]) -> None:
         """Add a row, or record its fault. `place` says where the row is, such as `line 3`."""
-        address, mac, server = (cells.get(name, "") for name in _TITLES)
+        address, mac, server = cells.get("address", ""), cells.get("mac", ""), cells.get("server", "")
         if mac.lower() in _EMPTY_CELLS:
             self.without_mac += 1
         elif _IPV6.fullmatch(address):
@@ -96,25 +96,26 @@ def parse_mac_list(text: str) -> MacList:
     content = (line for line in map(str.strip, text.splitlines()) if line and not line.startswith(_COMMENT_PREFIXES))
     is_json = next(content, "").startswith(("[", "{"))
     if is_json:
-        for number, cells in enumerate(_objects(_json_values(text)), start=1):
+        for number, cells in enumerate(_rows_in_json(_json_values(text)), start=1):
             found.add(f"item {number}", cells)
     else:
-        _read_lines(spreadsheets.lines_of(text), found)
+        _read_table_or_pairs(spreadsheets.lines_of(text), found)
     if not (found.rows or found.faults):
         raise ValueError("it has no IP address with a MAC address: write each pair in a line, or add the column `mac`")
     return found
 
 
-def _read_lines(lines: Sequence[str], found: MacList) -> None:
+def _read_table_or_pairs(lines: Sequence[str], found: MacList) -> None:
     headers = [
         header for header in spreadsheets.possible_headers(lines) if {"address", "mac"} <= set(_fields_of(header))
     ]
     if not headers:
         _read_pairs(lines, found)
         return
-    fields = _fields_of(headers[0])
-    _check_distinct(headers[0].titles, fields)
-    for row in spreadsheets.rows_below(headers[0], lines):
+    header = headers[0]
+    fields = _fields_of(header)
+    _check_distinct(header.titles, fields)
+    for row in spreadsheets.rows_below(header, lines):
         if row.fault:
             found.faults.append(f"line {row.line}: {row.fault}")
         elif _has_stray_mac(row.cells, fields):
@@ -142,6 +143,7 @@ def _has_stray_mac(cells: Sequence[str], fields: Sequence[str]) -> bool:
 
 
 def _fields_of(header: spreadsheets.Header) -> list[str]:
+    """Return the field of each column: `address`, `mac`, `server`, or an empty string for a column that is ignored."""
     return [_FIELDS.get(normalize_title(title), "") for title in header.titles]
 
 
@@ -149,7 +151,8 @@ def _read_pairs(lines: Sequence[str], found: MacList) -> None:
     """Read lines that have an IP address and its MAC address in either order. Titles may stand above them."""
     is_past_titles = False
     for number, line in enumerate(lines, start=1):
-        words = re.findall(r"""[^\s,;|="']+""", spreadsheets.clean_cell(line).partition("#")[0].strip("`"))
+        without_comment = spreadsheets.clean_cell(line).partition("#")[0]
+        words = re.findall(r"""[^\s,;|="']+""", without_comment.strip("`"))
         ip_addresses = [word for word in words if _IPV4.match(word) or _IPV6.fullmatch(word)]
         other_words = [word for word in words if word not in ip_addresses]
         is_past_titles = is_past_titles or bool(ip_addresses) or any(map(_MAC.search, words))
@@ -158,7 +161,7 @@ def _read_pairs(lines: Sequence[str], found: MacList) -> None:
         if len(ip_addresses) != 1 or len(other_words) > 1:
             fix = "write one IP address and its MAC address, or add a header with the columns `ip` and `mac`"
             raise ValueError(f"line {number} is no pair, and no header names a column of MAC addresses: {fix}")
-        found.add(f"line {number}", {"address": ip_addresses[0], "mac": "".join(other_words)})
+        found.add(f"line {number}", {"address": ip_addresses[0], "mac": other_words[0] if other_words else ""})
 
 
 def _json_values(text: str) -> Any:
@@ -168,7 +171,7 @@ def _json_values(text: str) -> Any:
     return files.parse_json(f"[{joined}]" if count else text)
 
 
-def _objects(value: Any, depth: int = 0) -> Iterator[dict[str, str]]:
+def _rows_in_json(value: Any, depth: int = 0) -> Iterator[dict[str, str]]:
     """Yield the cells of each JSON object that has an IP address, at any depth.
 
     Hetzner wraps each such object in another. Scaleway gives the MAC address as a nested object.
@@ -177,7 +180,7 @@ def _objects(value: Any, depth: int = 0) -> Iterator[dict[str, str]]:
         raise ValueError("its JSON is nested too deeply to be a list of addresses")
     if isinstance(value, list):
         for inner in value:
-            yield from _objects(inner, depth + 1)
+            yield from _rows_in_json(inner, depth + 1)
         return
     if not isinstance(value, dict):
         return
@@ -185,7 +188,7 @@ def _objects(value: Any, depth: int = 0) -> Iterator[dict[str, str]]:
     named = {name: item for name, item in zip(fields, value.values(), strict=True) if name}
     if isinstance(named.get("mac"), dict):
         if "address" not in named:  # a wrapper: {"mac": {"ip": ..., "mac": ...}}
-            yield from _objects(named["mac"], depth + 1)
+            yield from _rows_in_json(named["mac"], depth + 1)
             return
         # A nested MAC address: {"ip": ..., "mac": {"mac_address": ...}}
         named["mac"] = named["mac"].get("mac_address", named["mac"])
@@ -196,4 +199,4 @@ def _objects(value: Any, depth: int = 0) -> Iterator[dict[str, str]]:
         yield {"mac": str(named["mac"])}
     else:
         for inner in value.values():
-            yield from _objects(inner, depth + 1)
+            yield from _rows_in_json(inner, depth + 1)

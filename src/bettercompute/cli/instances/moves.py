@@ -2,7 +2,8 @@
 
 A move is a migration, and a repair is the recovery of an instance whose host is lost. The server runs each migration as
 a workflow, which the API shows in the instance's field `workflow`. A drain migrates all instances off a host. Its
-forecast lists the remaining instances, each with its destination in `node_id`, which is None if it cannot migrate.
+status says whether it is still in force (`draining`) and whether a migration runs (`moving`). The forecast in that
+status gives each remaining instance its destination in `node_id`, which is None if the instance cannot migrate.
 """
 
 from __future__ import annotations
@@ -93,7 +94,7 @@ def move(
         _preview_moves(client, expand_names(instance), move_options, json=json)
         return
     request = {"host_is_off": host_is_off} if cancel else move_options
-    query = _store_check_query(skip_store_check and not cancel)
+    query = "" if cancel else _store_check_query(skip_store_check)
     sent, exit_code = send_each(
         expand_names(instance),
         lambda name: selector_hints.post(client, path_of("instances", name, *action) + query, request),
@@ -102,12 +103,14 @@ def move(
     if not (json or cancel):
         for response in sent:
             _note_live_or_cold(response, may_restart=not live)
+    wanted_state = "cancelled" if cancel else "succeeded"
     for response in sent:
-        found = response if wait is None else _wait_for_move(client, response, until_s=until_s)
-        _print_move(found, cancel=cancel, json=json)
         if wait is None:
+            _print_move(response, cancel=cancel, json=json)
             continue
-        if found["workflow"]["state"] != ("cancelled" if cancel else "succeeded"):
+        found = _wait_for_move(client, response, until_s=until_s)
+        _print_move(found, cancel=cancel, json=json)
+        if found["workflow"]["state"] != wanted_state:
             output.print_error(_why_not_moved(found, waited_ms=wait))
             exit_code = exit_code or output.EXIT_FAILED
         elif not json:
@@ -188,6 +191,7 @@ def _preview_moves(client: ApiClient, names: Sequence[str], move_options: _Respo
 
 
 def _note_live_or_cold(instance: Mapping[str, Any], *, may_restart: bool) -> None:
+    """Say which kind of migration the server has chosen. `may_restart` is false after `--live`, which forces one."""
     name, workflow = instance["name"], instance["workflow"]
     if may_restart and workflow.get("live"):
         output.note(f"{name} migrates live")
@@ -216,13 +220,14 @@ def _store_check_query(skip_store_check: bool) -> str:
 def _wait_for_move(client: ApiClient, instance: _Response, *, until_s: float) -> _Response:
     """Wait until this migration has finished and, after a rollback, the host has confirmed that the instance runs."""
     path, workflow_id = path_of("instances", instance["instance_id"]), instance["workflow"]["workflow_id"]
-    shown_percent, is_live = 0, instance["workflow"].get("live")
+    shown_percent = 0
+    is_live = instance["workflow"].get("live")
 
     def read() -> _Response:
         nonlocal shown_percent, is_live
         found: _Response = client.get(path)
         percent = (found["workflow"] or {}).get("percent") or 0
-        if shown_percent + 10 <= percent < 100:
+        if shown_percent + 10 <= percent < 100:  # report progress in steps of at least 10 %
             shown_percent = percent
             output.note(f"{found['name']}: {percent} % copied")
         # The instance shows only its latest workflow, and a drain may have begun another migration already.
@@ -306,10 +311,11 @@ def repair(
         names = [plan["instance"]["instance_id"] for plan in plans]
 
     def repair_one(name: str) -> Any:
-        done = send(name, dry_run=False)
+        """Start the recovery, and return the instance with the rest of the plan in its field `repair`."""
+        plan = send(name, dry_run=False)
         if not json:
-            output.note(_repair_text(done))
-        return done["instance"] | {"repair": {key: value for key, value in done.items() if key != "instance"}}
+            output.note(_repair_text(plan))
+        return plan["instance"] | {"repair": {key: value for key, value in plan.items() if key != "instance"}}
 
     change_each_and_wait(client, names, repair_one, wanted=SETTLED, wait_ms=wait, json=json)
 
@@ -366,8 +372,8 @@ def drain(
         }
     )
     path = "/v1/capacity/drain" + _store_check_query(skip_store_check)
-    prompts = not dry_run and should_prompt(yes=yes)
-    if prompts:
+    previews_first = not dry_run and should_prompt(yes=yes)
+    if previews_first:
         forecast = selector_hints.post(client, path, request | {"dry_run": True})
         print_forecast(forecast)
         if forecast["instances"]:
@@ -375,7 +381,7 @@ def drain(
             confirm(f"This disables {forecast['node_id']}, and {effect} one after another.")
     status = selector_hints.post(client, path, request | {"dry_run": dry_run})
     node = status["node_id"]
-    if not (json or prompts):
+    if not (json or previews_first):
         print_forecast(status)
     if wait is not None and not dry_run:
         initial_status = status
@@ -419,6 +425,7 @@ def _await_drain(client: ApiClient, initial_status: Mapping[str, Any], *, until_
 
     if not _has_drain_ended(initial_status):
         poll_until(has_ended, bool, until_s=until_s)
+    # Read the forecast for the result. This polls again only if the drain has found more to do meanwhile.
     return poll_until(lambda: client.get(path), _has_drain_ended, until_s=until_s)
 
 
@@ -429,20 +436,20 @@ def _seems_to_go_on(status: Mapping[str, Any]) -> bool:
     return bool(status["draining"]) and any(not instance["reason"] for instance in status["instances"])
 
 
-def _has_drain_ended(answer: Mapping[str, Any]) -> bool:
+def _has_drain_ended(status: Mapping[str, Any]) -> bool:
     """Return whether no migration is running and no further one will begin. Instances may be left on the host."""
-    can_move = answer["draining"] and any(instance["node_id"] for instance in answer["instances"])
-    return not (answer["moving"] or can_move)
+    will_migrate_more = status["draining"] and any(instance["node_id"] for instance in status["instances"])
+    return not (status["moving"] or will_migrate_more)
 
 
-def _why_not_empty(answer: Mapping[str, Any], *, waited_ms: int) -> str:
-    node, left = answer["node_id"], output.pluralize(len(answer["instances"]), "instance")
-    if not answer["instances"]:
+def _why_not_empty(status: Mapping[str, Any], *, waited_ms: int) -> str:
+    node, left = status["node_id"], output.pluralize(len(status["instances"]), "instance")
+    if not status["instances"]:
         return f"the last migration from {node} has not ended after {format_duration(waited_ms)}, and may turn back"
-    if not _has_drain_ended(answer):
-        state = f"waits: {output.one_line(answer['waits_for'])}" if answer.get("waits_for") else "goes on"
+    if not _has_drain_ended(status):
+        state = f"waits: {output.one_line(status['waits_for'])}" if status.get("waits_for") else "goes on"
         return f"{node} still has {left} after {format_duration(waited_ms)}; the drain {state}"
-    if not answer["draining"]:
+    if not status["draining"]:
         return f"{node} still has {left}: it was enabled, revoked or replaced, or the drain's token has ended"
-    lines = [f"  {instance['name']}: {output.one_line(instance['reason'])}" for instance in answer["instances"]]
+    lines = [f"  {instance['name']}: {output.one_line(instance['reason'])}" for instance in status["instances"]]
     return "\n".join([f"{node} still has {left} that cannot migrate:", *lines])

@@ -1,8 +1,9 @@
 """`better-compute networks`: the pools that instances get their addresses from.
 
 A pool is a network of the provider's, with public addresses or behind NAT. A private network belongs to one customer,
-and `--private` or `--owner` passes a command on to `private_networks`. An old gateway is the gateway address that
-imported VMs still have in their configuration, and which hosts therefore answer for.
+and `--private` or `--owner` passes a command on to `private_networks`. An allocation pool is not such a pool, but the
+part of a private subnet from which addresses are given out. An old gateway is the gateway address that imported VMs
+still have in their configuration, and which hosts therefore answer for.
 """
 
 from __future__ import annotations
@@ -92,6 +93,7 @@ def add(
       better-compute networks add backend --private --owner acme --range 10.0.0.0/24
     """
     if private:
+        # Refuse the options that only a pool has.
         if nat or public_ipv6 or selector is not None:
             raise typer.BadParameter(
                 "a private network has no router until `routers add`: leave --nat and --selector out"
@@ -113,6 +115,7 @@ def add(
             labelled=labels.title_and_label_fields(title, label),
         )
         return
+    # The rest adds a pool. Refuse the options that only a private network has.
     if owner is not None:
         raise typer.BadParameter("only a private network has an owner: add --private")
     if title is not None or label:
@@ -141,7 +144,7 @@ def add(
     if json:
         output.print_json(network)
         return
-    _show(network)
+    _print_with_warnings(network)
     _warn_of_whole_subnets(network, network["ranges"])
     output.note(f"next: better-compute instances create NAME --image IMAGE --network {network['name']}")
 
@@ -219,6 +222,7 @@ def set_network(
             "nothing to change: give --add-range, --remove-range, --nameserver, --reverse-dns, --old-gateway, "
             "--reserve or --unreserve"
         )
+    # An empty value resets a setting, and None leaves it unchanged.
     request = {
         "add_ranges": split_comma_values(ranges),
         "remove_ranges": split_comma_values(removed),
@@ -232,7 +236,7 @@ def set_network(
     if json:
         output.print_json(network)
     else:
-        _show(network)
+        _print_with_warnings(network)
         _warn_of_whole_subnets(network, split_comma_values(ranges) or ())
         if nameservers:
             output.note("new instances get these name servers; in an existing guest, change them by hand")
@@ -252,7 +256,7 @@ def _subnet_changes(*, added: list[str] | None, removed: list[str] | None, subne
 
 
 def _fail_if_gateways_not_updated(network: Mapping[str, Any]) -> None:
-    # `not_updated` maps the id of each instance that has not received the new list of old gateways to the reason.
+    # `not_updated` has a reason for each instance that has not received the changed old gateways, by instance id.
     if problems := network.get("not_updated"):
         for problem in problems.values():
             output.note(problem)
@@ -287,7 +291,7 @@ def _kind(network: Mapping[str, Any]) -> str:
     return "nat" if network["nat"] else "public"
 
 
-def _show(network: Mapping[str, Any]) -> None:
+def _print_with_warnings(network: Mapping[str, Any]) -> None:
     """Print a network, and warn if its guests may be left without a name server."""
     capacity = output.pluralize(network["addresses_total"], "instance")
     output.console.print(f"{network['name']}: {', '.join(network['ranges'])}; addresses for {capacity}")

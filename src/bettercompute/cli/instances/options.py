@@ -86,11 +86,12 @@ def expand_names(texts: Iterable[str]) -> list[str]:
     names: list[str] = []
     for text in texts:
         # A space or a line break does not separate names: one mistyped name must not become two instances.
-        is_plain = text.isprintable() and " " not in text
+        may_expand = text.isprintable() and " " not in text
         try:
-            names += (node_names.unfold(text) if is_plain else []) or [text]
+            expanded = node_names.unfold(text) if may_expand else []
         except ValueError:
             raise typer.BadParameter(f"{shown(text)} is not a range of names: write web-[1-40,42]") from None
+        names += expanded or [text]
         if len(names) > NAMES_MAX:
             raise typer.BadParameter(f"these are more than {NAMES_MAX:,} names: give fewer at a time")
     return list(dict.fromkeys(names))

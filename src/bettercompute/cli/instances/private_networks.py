@@ -57,9 +57,8 @@ def add(
         {"name": name, "range": ip_range, "owner": owner, "over_quota": over_quota or None, "mtu": mtu}
     )
     request |= drop_unset_fields({"filtered": filtered or None})
-    _print_changed(
-        client.post(path_of(_PATH), {**request, **(labelled or {}), **(settings or {})}), owner=owner, json=json
-    )
+    network = client.post(path_of(_PATH), {**request, **(labelled or {}), **(settings or {})})
+    _print_changed(network, owner=owner, json=json)
 
 
 def network_settings_fields(

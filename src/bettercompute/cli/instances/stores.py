@@ -110,11 +110,9 @@ def set_store(
     Example:
       better-compute stores set offsite --default
     """
-    request = {"url": url, "region": region, "login": _secret_reference(login), "allow_overwrites": allow_overwrites}
-    request = drop_unset_fields(
-        request
-        | {"recovery_key": recovery_key and recovery_keys.parse_public_key(recovery_key), "default": default or None}
-    )
+    fields = {"url": url, "region": region, "login": _secret_reference(login), "allow_overwrites": allow_overwrites}
+    public_key = recovery_keys.parse_public_key(recovery_key) if recovery_key else recovery_key
+    request = drop_unset_fields(fields | {"recovery_key": public_key, "default": default or None})
     if not request:
         raise typer.BadParameter("nothing to change: give an option, such as --default; --help lists them")
     _show(ApiClient.from_environment(api).patch(path_of("stores", name), request), json=json)
@@ -169,7 +167,8 @@ def scan(
         found["image_copies"] += page.get("image_copies", ())
         found["skipped"] |= page["skipped"]
         if keys := _decrypt_chain_keys(page["sealed_keys"], identities):
-            request["keys"] = keys  # scan the same page again, now with these keys
+            # Scan the same page again. With these keys the control plane can adopt the backups of their chains.
+            request["keys"] = keys
         else:
             found["locked"] = sorted({*found["locked"], *page["sealed_keys"]})
             request = {"after": page["next"], "keys": {}}

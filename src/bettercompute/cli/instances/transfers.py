@@ -51,10 +51,12 @@ def transfer(
     def post(name: str, **extra: bool) -> Any:
         return client.post(with_query(path_of("instances", name, "transfer"), why=why or None), request | extra)
 
-    def send(name: str) -> Any:
+    def transfer_one(name: str) -> Any:
+        """Transfer an instance, and return it with the rest of the API's result in its field `transfer`."""
         result = post(name)
         if not json:
             output.note(_summary(result) + _losses(result, "It has lost"))
+            # The owner stays the same if the command is repeated, for example to add --with-backups.
             if result["former_owner"] != result["instance"]["owner"]:
                 output.note(result["warning"])
         return result["instance"] | {"transfer": {key: value for key, value in result.items() if key != "instance"}}
@@ -73,7 +75,7 @@ def transfer(
         confirm("\n".join(_preview_text(preview, to=to) for preview in previews))
         # Use ids, because another instance may have taken a name while the prompt was open.
         names = [preview["instance"]["instance_id"] for preview in previews]
-    change_each_and_wait(client, names, send, wanted=SETTLED, wait_ms=wait, json=json)
+    change_each_and_wait(client, names, transfer_one, wanted=SETTLED, wait_ms=wait, json=json)
 
 
 def warn_of_missing_account(client: ApiClient, owner: str, *, instance: str) -> None:

@@ -85,9 +85,11 @@ def usage(
         "gpus": "gpus",
     }
     for_people = output.on_terminal() and not csv
+    if not for_people:
+        # Piped output has plain numbers, so each counter's title is its field name, which includes the unit.
+        columns = {**columns, **{name: name for name in _COUNTERS}}
     output.print_table(
-        # Piped output has plain numbers, so there the column titles include the units.
-        [column if for_people or name not in _COUNTERS else name for name, column in columns.items()],
+        list(columns.values()),
         ([row.get(name, 0) for name in columns] for row in rows),
         wide=wide,
         csv=csv,

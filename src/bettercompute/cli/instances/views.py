@@ -80,14 +80,19 @@ def print_list(instances: Iterable[Mapping[str, Any]], *, wide: bool, empty: str
         "title": Column(name="title", text=True),
         "labels": Column(name="labels", text=True),
     }
-    cells = (
-        {**instance, "addresses": output.cell(_first_nic_addresses(instance)), "notes": ", ".join(_notes(instance))}
-        | {"title": instance.get("title"), "labels": ",".join(labels_of(instance))}
-        for instance in instances
-    )
-    rows = ([row[name] for name in columns] for row in cells)
+    rows = ([cells[name] for name in columns] for cells in map(_cells_of, instances))
     order = ("name", "state", "notes", "node", "addresses", "title")
     output.print_table(list(columns.values()), rows, wide=wide, empty=empty, order=order)
+
+
+def _cells_of(instance: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        **instance,
+        "addresses": output.cell(_first_nic_addresses(instance)),
+        "notes": ", ".join(_notes(instance)),
+        "title": instance.get("title"),
+        "labels": ",".join(labels_of(instance)),
+    }
 
 
 def _notes(instance: Mapping[str, Any]) -> list[str]:
@@ -95,7 +100,7 @@ def _notes(instance: Mapping[str, Any]) -> list[str]:
     # Each key is a note, which applies if its value is true.
     facts = {
         "host offline": instance["host_away_since"] and instance["state"] != "deleted",
-        instance["reason"]: instance["reason"],
+        instance["reason"]: instance["reason"],  # the reason for the state, if there is one, is a note itself
         "moving": _has_running_workflow(instance, "move"),
         "backing up": _has_running_workflow(instance, "backup"),
         "suspended": instance["suspended"],
@@ -136,11 +141,9 @@ def _import_of(instance: Mapping[str, Any]) -> str:
     if not (imported := instance.get("imported")):
         return ""
     source = f"from the VM with the UUID {imported['source_uuid']}"
-    return (
-        f"{source}\n`instances import --finish` on its old host starts it"
-        if instance["state"] == "importing"
-        else source
-    )
+    if instance["state"] == "importing":
+        return f"{source}\n`instances import --finish` on its old host starts it"
+    return source
 
 
 def _freeze(instance: Mapping[str, Any]) -> str:
@@ -197,7 +200,7 @@ def _private_nic_line(nic: Mapping[str, Any]) -> str:
 
 
 def _limits(instance: Mapping[str, Any]) -> str:
-    # An older control plane lacks the newer settings.
+    """Return the numeric settings that are in force. An older control plane omits the newer ones."""
     return ", ".join(
         setting.number.show(instance[name])
         for name, setting in SETTINGS.items()
@@ -216,7 +219,7 @@ def print_details(instance: Mapping[str, Any], workflows: Sequence[Mapping[str, 
 
     A workflow is a long operation, such as a backup or a migration. `workflows` must be sorted newest first.
     """
-    newest = {workflow["type"]: workflow for workflow in reversed(workflows)}
+    newest_by_type = {workflow["type"]: workflow for workflow in reversed(workflows)}
     # `kept_devices` describes unusual virtual hardware: that of `--devices compatible`, or what an import has kept.
     devices_title = "compatible devices" if instance.get("devices") == "compatible" else "kept devices"
     # `system_image` is what the OS was installed from. It differs from `image` if `image` is a backup.
@@ -232,7 +235,7 @@ def print_details(instance: Mapping[str, Any], workflows: Sequence[Mapping[str, 
             "state": f"{instance['state']} since {dated(instance['state_since'])}",
             "last change": "" if instance.get("confirmed", True) else "not confirmed by its host yet",
             "reason": describe_reason(instance),
-            **dict(map(_workflow_fact, newest.values())),
+            **dict(map(_workflow_fact, newest_by_type.values())),
             "owner": instance["owner"],
             "plan": instance.get("plan") and f"{instance['plan']}, version {instance['plan_version']}",
             "hostname": instance.get("hostname"),

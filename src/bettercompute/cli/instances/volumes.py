@@ -205,8 +205,13 @@ def deleted(owner: _Owner = None, api: Api = None, json: Json = False, wide: Wid
         ("disk", "deleted", "size", "was", "instance", "owner", "pool"),
         (
             (
-                *(disk["disk_id"], disk["deleted_at"] and dated(disk["deleted_at"]), format_size(disk["size_bytes"])),
-                *(disk["volume"] or "root disk", disk["instance_name"], disk["owner"], disk["pool"]),
+                disk["disk_id"],
+                disk["deleted_at"] and dated(disk["deleted_at"]),
+                format_size(disk["size_bytes"]),
+                disk["volume"] or "root disk",
+                disk["instance_name"],
+                disk["owner"],
+                disk["pool"],
             )
             for disk in found
         ),
@@ -253,7 +258,8 @@ def _send(path: str, request: dict[str, Any], *, wait_ms: int | None, api: str |
     if volume["state"] not in _SETTLED_STATES:
         later = f"`better-compute volumes show {volume['name']}` shows how it ends"
         output.fail(f"{volume['name']} is still {volume['state']} after {format_duration(wait_ms)}; {later}")
-    # The volume has settled. Check that it is attached, or detached, as this request intended.
+    # Somebody may have attached or detached the volume meanwhile, so check that it has settled where this request
+    # put it. A volume that is being detached still names its old instance.
     intended_instance_id = None if accepted["state"] == "detaching" else accepted["instance_id"]
     if volume["instance_id"] != intended_instance_id:
         output.fail(f"{volume['name']} is {volume['state']}: a later request has changed it")

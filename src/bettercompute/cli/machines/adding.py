@@ -151,7 +151,7 @@ def _print_outcome(answer: dict[str, Any], machines: Sequence[dict[str, Any]], *
     """Print what happened to the machines, the warnings, and the next command to run."""
     for outcome in ("added", "updated", "unchanged"):
         if answer[outcome]:
-            output.console.print(f"{fold(answer[outcome])}: {'would be ' * dry_run}{outcome}")
+            output.console.print(f"{fold(answer[outcome])}: {'would be ' if dry_run else ''}{outcome}")
     _warn_of_incomplete_bmcs(machines, added=set(answer["added"]))
     if names := answer.get("kept_passwords"):
         output.note(f"{fold(names)}: the stored password is kept; --replace-passwords stores the one given")
@@ -163,10 +163,15 @@ def _print_outcome(answer: dict[str, Any], machines: Sequence[dict[str, Any]], *
     if (names := answer.get("unconfirmed")) and not dry_run:
         output.note(
             "the database was restored, and these may have been in use. Next, with --owner for those that are rented: "
-            f"better-compute machines confirm '{fold(names).replace(', ', ',')}'"
+            f"better-compute machines confirm '{_as_one_argument(names)}'"
         )
     elif answer["added"] and not dry_run:
-        output.note(f"next: better-compute machines inspect '{fold(answer['added']).replace(', ', ',')}'")
+        output.note(f"next: better-compute machines inspect '{_as_one_argument(answer['added'])}'")
+
+
+def _as_one_argument(names: Sequence[str]) -> str:
+    """Return the names as ranges without spaces, such as `db,web-[1-3]`."""
+    return fold(names).replace(", ", ",")
 
 
 def _warn_of_incomplete_bmcs(machines: Sequence[dict[str, Any]], *, added: set[str]) -> None:
@@ -194,14 +199,14 @@ def _read_list(file: str, columns: Sequence[str]) -> list[dict[str, Any]]:
         raise typer.BadParameter(f"--file {file}: {error}") from None
     if found.ignored_columns:
         output.note(f"columns that are not read: {', '.join(map(shown, found.ignored_columns))}")
-    cells = (
+    label_and_variable_cells = (
         (f"{kind}.{key}", value)
         for row in found.rows
         for kind, values in (("label", row.labels), ("var", row.variables))
         for key, value in values.items()
     )
-    reformatted_columns = dict.fromkeys(column for column, value in cells if _FORMATTED_NUMBER.fullmatch(value))
-    for column in reformatted_columns:
+    reformatted_columns = [column for column, value in label_and_variable_cells if _FORMATTED_NUMBER.fullmatch(value)]
+    for column in dict.fromkeys(reformatted_columns):  # each column once
         fix = "if a spreadsheet has written them so, format the column as text"
         output.note(f"warning: {column} has numbers like 7.0 or 1,070, which are taken as they are: {fix}")
     faults = list(found.faults)
@@ -215,8 +220,7 @@ def _read_list(file: str, columns: Sequence[str]) -> list[dict[str, Any]]:
     if faults:
         output.note("nothing was added")
         raise typer.Exit(output.EXIT_USAGE)
-    # The line number is not for the API. `_without_empty` drops it once it is None.
-    return [asdict(row) | {"line": None} for row in found.rows]
+    return [{field: value for field, value in asdict(row).items() if field != "line"} for row in found.rows]
 
 
 def _renamed_columns(options: Sequence[str]) -> dict[str, str]:

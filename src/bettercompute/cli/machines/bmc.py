@@ -44,7 +44,8 @@ class _Action(StrEnum):
 
 
 _ACTION_HELP = "status, on, off, cycle, or soft-off, which presses the power button."
-_WARNINGS = {
+# The actions that need confirmation, each with its prompt. `{}` stands for the machines.
+_PROMPTS = {
     _Action.OFF: "the power of {} will be cut",
     _Action.SOFT_OFF: "{} will be shut down",
     _Action.CYCLE: "the power of {} will be cut, and switched on again",
@@ -89,10 +90,10 @@ def power(
     client = ApiClient.from_environment(api)
     names = _machine_names(client, name_patterns, selector=selector, all_machines=all_machines)
     # True only if the user typed one plain name, not a range or a selector that matches one machine.
-    is_single_name = names == [machine.lower()] and bool(name_patterns)
+    is_single_name = bool(name_patterns) and names == [machine.lower()]
     if accept_certificate and not is_single_name:
         raise typer.BadParameter("--accept-certificate is for one machine, because whoever shows it gets the password")
-    if action in _WARNINGS and confirmation.should_prompt(yes=yes):
+    if action in _PROMPTS and confirmation.should_prompt(yes=yes):
         if is_single_name:
             _confirm_one(client, names[0], action)
         else:
@@ -109,7 +110,8 @@ def power(
             state = bmc_reply.get("power", "unknown")
             if action is _Action.SOFT_OFF and state != "off":
                 state = "is shutting down"
-            line = state if is_single_name and action is _Action.STATUS else f"{name}: {state}"
+            prints_bare_state = is_single_name and action is _Action.STATUS
+            line = state if prints_bare_state else f"{name}: {state}"
             output.console.print(output.one_line(line))
             if action is not _Action.SOFT_OFF and (detail := bmc_reply.get("power_detail")):
                 output.note(output.one_line(f"{name} is {detail}, says its BMC"))
@@ -122,10 +124,11 @@ def _machine_names(
     client: ApiClient, name_patterns: Sequence[str], *, selector: str | None, all_machines: bool
 ) -> list[str]:
     selection = which_machines(name_patterns, selector=selector, all_machines=all_machines)
-    names = selection.get("machines") or [found["name"] for found in client.pages("/v1/machines", selector=selector)]
+    typed_names = selection.get("machines", [])  # empty with --selector and --all
+    names: list[str] = typed_names or [found["name"] for found in client.pages("/v1/machines", selector=selector)]
     if not names:
         raise typer.BadParameter("no machine matches: `better-compute machines list` shows them")
-    if len(selection.get("machines", ())) > 1:  # a mistyped range must switch nothing
+    if len(typed_names) > 1:  # check all names first, so that a mistyped range switches no machine at all
         known = {found["name"] for found in client.pages("/v1/machines")}
         if unknown := [name for name in names if name not in known]:
             raise typer.BadParameter(f"there is no machine {node_names.fold(unknown)}, so nothing was sent")
@@ -136,7 +139,7 @@ def _confirm_several(client: ApiClient, names: Sequence[str], action: _Action) -
     wanted = set(names)
     tenants = {found.get("tenant") for found in client.pages("/v1/machines") if found["name"] in wanted} - {None, ""}
     rented = f" (some are rented to {', '.join(sorted(tenants))})" if tenants else ""
-    sentence = _WARNINGS[action].format(node_names.fold(names) + rented)
+    sentence = _PROMPTS[action].format(node_names.fold(names) + rented)
     confirmation.confirm_nodes(output.one_line(sentence), len(names), what="machines")
 
 
@@ -147,7 +150,7 @@ def _confirm_one(client: ApiClient, name: str, action: _Action) -> None:
         if refusal.reason != NO_ROUTE:  # NO_ROUTE: the API does not know this route
             raise
         found = client.get(path_of("machines", name))  # an older release reports only the tenant
-    sentence = _WARNINGS[action].format(f"{name} (rented to {found['tenant']})" if found.get("tenant") else name)
+    sentence = _PROMPTS[action].format(f"{name} (rented to {found['tenant']})" if found.get("tenant") else name)
     # Warn if customers may be affected. `enabled`: it may get instances at any moment. `unconfirmed`: a restored
     # database may have forgotten its customers.
     if any(found.get(key) for key in ("instances", "bookings", "enabled", "unconfirmed")):
@@ -186,7 +189,8 @@ def rotate(
             if not json:
                 output.console.print(f"{name}: its BMC has a new password")
         elif command["reason"] not in {"bmc-needs-new-password", "wrong-machine"}:
-            flags = " --factory-password" * factory_password + " --password-file FILE" * (password_file is not None)
+            flags = " --factory-password" if factory_password else ""
+            flags += " --password-file FILE" if password_file is not None else ""
             output.note(f"no password is lost; to try again: better-compute machines rotate {name}{flags}")
 
     is_single_name = names == [(machine or "").lower()]
@@ -197,7 +201,8 @@ def rotate(
 
 def console(machine: _Machine, api: Api = None, json: Json = False) -> None:
     """Show a machine's serial console by IPMI, for 10 minutes or until Ctrl-C. It takes no input."""
-    name, client = machine.lower(), ApiClient.from_environment(api)
+    name = machine.lower()
+    client = ApiClient.from_environment(api)
     interrupt_by_signals()
     sent = _send(client, name, "console", {})
     try:
@@ -220,7 +225,9 @@ class _Console:
     """A `live_output.Live` that prints a command's output as it comes, so that a prompt without a newline shows."""
 
     def __init__(self, client: ApiClient, command_id: str, *, json: bool) -> None:
-        self._client, self._path, self._json = client, path_of("commands", command_id, "output"), json
+        self._client = client
+        self._path = path_of("commands", command_id, "output")
+        self._json = json
         self._offset = 0
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
 
@@ -317,6 +324,7 @@ def _send(client: ApiClient, name: str, route: str, body: dict[str, Any]) -> dic
 
 def _wait(client: ApiClient, sent: dict[str, Any], *, live: _Console | None) -> dict[str, Any]:
     """Wait for a command with the polling loop of `better-compute run`, and return the finished command."""
+    # That loop follows a run that it has started, so present the command as a run of one, with nothing left to send.
     state = Run(kind="")
     state.add(sent | {"commands": [{"id": sent["command_id"], "node_id": sent["agent"]}]})
     proceed(StartedRun(client=client, body={}, state=state), live=live, progress=lambda _node, _state: None)

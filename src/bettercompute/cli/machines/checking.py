@@ -31,30 +31,40 @@ def print_verdicts_and_exit(
     """Print the verdicts that a rollout has reached and its outcome, and exit with the matching code."""
     nodes = list(output.each(client.pages(f"{path_of('rollouts', rollout['rollout_id'])}/nodes")))
     for node in nodes:
-        has_verdicts = node["state"] in {"succeeded", "failed"} and node["reason"] != "machine-removed"
-        check = client.get(path_of("machines", node["node_id"]))["check"] if has_verdicts else None
-        # The API returns only a machine's latest check, which may belong to another rollout.
-        node["check"] = check if check and check["rollout_id"] == rollout["rollout_id"] else None
+        node["check"] = _check_of(client, node, rollout_id=rollout["rollout_id"])
         if node["check"] and not json:
             print_check(node["node_id"], node["check"], all_lines=len(nodes) == 1)
     if record:
-        machines = [
-            client.get(path_of("machines", node["node_id"])) for node in nodes if node["reason"] != "machine-removed"
-        ]
-        verdicts: list[dict[str, Any]] = [
-            {key: node[key] for key in ("node_id", "state", "reason", "message")}
-            | {"checks": node["check"]["checks"] if node["check"] else []}
-            for node in nodes
-        ]
-        commands = _recorded_commands(client, machines, since=datetime.fromisoformat(rollout["created_at"]))
-        names = [node["node_id"] for node in nodes]
-        recording.write(record, client, check="machines check", commands=commands, verdicts=verdicts, names=names)
+        _write_recording(record, client, rollout, nodes)
     if not json:
         rollouts.finish(client, rollout, json=False)
         return
     output.print_json(rollout | {"machines": nodes})
     if rollout["state"] != "succeeded":
         raise typer.Exit(output.EXIT_FAILED)
+
+
+def _check_of(client: ApiClient, node: dict[str, Any], *, rollout_id: str) -> dict[str, Any] | None:
+    """Return the check that this rollout has made of a machine, or None if it is unfinished or no longer stored."""
+    if node["state"] not in {"succeeded", "failed"} or node["reason"] == "machine-removed":
+        return None
+    # The API returns only a machine's latest check, which may belong to another rollout.
+    check: dict[str, Any] | None = client.get(path_of("machines", node["node_id"]))["check"]
+    return check if check and check["rollout_id"] == rollout_id else None
+
+
+def _write_recording(record: Path, client: ApiClient, rollout: dict[str, Any], nodes: list[dict[str, Any]]) -> None:
+    machines = [
+        client.get(path_of("machines", node["node_id"])) for node in nodes if node["reason"] != "machine-removed"
+    ]
+    verdicts: list[dict[str, Any]] = [
+        {key: node[key] for key in ("node_id", "state", "reason", "message")}
+        | {"checks": node["check"]["checks"] if node["check"] else []}
+        for node in nodes
+    ]
+    commands = _recorded_commands(client, machines, since=datetime.fromisoformat(rollout["created_at"]))
+    names = [node["node_id"] for node in nodes]
+    recording.write(record, client, check="machines check", commands=commands, verdicts=verdicts, names=names)
 
 
 def _recorded_commands(client: ApiClient, machines: list[dict[str, Any]], *, since: datetime) -> list[dict[str, Any]]:
@@ -68,9 +78,11 @@ def _recorded_commands(client: ApiClient, machines: list[dict[str, Any]], *, sin
                 break
             # A BMC command runs on the site agent, so only the MAC address in its payload identifies the machine.
             # Without a MAC address, use the node that ran the command, which is the machine's ramdisk.
-            target = command["payload"].get("bmc", command["payload"])
-            mac_or_node = target.get("machine", {}).get("mac_addresses", [command["node_id"]])[0]
-            if target.get("record") and mac_or_node in name_by_mac_or_node:
+            request = command["payload"].get("bmc", command["payload"])  # some kinds nest it under `bmc`
+            machine_identity = request.get("machine", {})
+            has_mac = "mac_addresses" in machine_identity
+            mac_or_node = machine_identity["mac_addresses"][0] if has_mac else command["node_id"]
+            if request.get("record") and mac_or_node in name_by_mac_or_node:
                 found.append(command | {"node_id": name_by_mac_or_node[mac_or_node]})
     return sorted(found, key=lambda command: (command["node_id"], command["id"]))
 

@@ -59,11 +59,11 @@ def list_machines(
     if unknown and (selector is not None or state is not None):
         raise typer.BadParameter("unknown machines have no labels and no state: leave --selector and --state out")
     client = ApiClient.from_environment(api)
-    found: Iterable[dict[str, Any]] = (
-        (machine for machine in client.pages("/v1/unknown-machines") if site in {None, machine["site"]})
-        if unknown
-        else client.pages("/v1/machines", selector=selector, site=site, state=state)
-    )
+    found: Iterable[dict[str, Any]]
+    if unknown:
+        found = (machine for machine in client.pages("/v1/unknown-machines") if site is None or machine["site"] == site)
+    else:
+        found = client.pages("/v1/machines", selector=selector, site=site, state=state)
     if json:
         output.print_json_lines(found)
     elif unknown:
@@ -127,9 +127,12 @@ def _print_machines(machines: Iterable[dict[str, Any]], *, wide: bool, csv: bool
 
 
 def _reason(machine: dict[str, Any]) -> str | None:
+    """Return the most important reason why a machine needs attention, if it does."""
     if machine.get("unconfirmed"):
         return "unconfirmed"
-    return "check-failed" if machine.get("check_failed") else (machine["workflow"] or {}).get("reason")
+    if machine.get("check_failed"):
+        return "check-failed"
+    return (machine["workflow"] or {}).get("reason")
 
 
 def _step(machine: dict[str, Any]) -> str:
@@ -158,15 +161,14 @@ def show(machine: _Machine, api: Api = None, json: Json = False) -> None:
     if json:
         output.print_json(found)
         return
+    how_to_confirm = f"since a restore: better-compute machines confirm {found['name']}"
     output.print_facts(
         {
             "machine": found["name"],
             "state": found["state"],
             "tenant": found.get("tenant"),
             "rented since": dated(found.get("rented_since")),
-            "unconfirmed": f"since a restore: better-compute machines confirm {found['name']}"
-            if found.get("unconfirmed")
-            else None,
+            "unconfirmed": how_to_confirm if found.get("unconfirmed") else None,
             "power": f"{found['power']}, {dated(found['power_at'])}" if found.get("power") else None,
             "image": found["image"],
             "node": found["node_state"],
@@ -240,7 +242,7 @@ def _counted(models: Iterable[str]) -> str:
 
 def _describe_disk(disk: dict[str, Any]) -> str:
     sectors = f"sectors of {size:,} bytes" if (size := disk.get("logical_block_bytes")) else ""
-    removable = "removable" * disk["removable"]
+    removable = "removable" if disk["removable"] else ""
     words = (format_size(disk["size_bytes"]), disk["transport"], disk["model"], removable, sectors)
     return output.one_line("  ".join(filter(None, (disk["id"] or "(no serial)", *words))))
 

@@ -163,7 +163,7 @@ def check(
         why=why,
         dry_run=dry_run,
         detach=detach,
-        yes=True,
+        yes=True,  # a check writes no disk and interrupts nobody, so there is nothing to confirm
         api=api,
         json=json,
     )
@@ -375,7 +375,7 @@ def _run(work: dict[str, Any], options: _Options, *, record: Path | None = None)
         return
     if image := plan["image"]:
         output.note(_describe_image(image))
-        request["image_sha256"] = image["sha256"]
+        request["image_sha256"] = image["sha256"]  # pin the build that was shown, in case the image is replaced now
     # As in `better-compute run`, skip the prompt if approvers must review and sign the work anyway.
     if confirmation.should_prompt(yes=options.yes) and not plan["approvals_required"]:
         _confirm(action, chosen)
@@ -398,6 +398,7 @@ def _run(work: dict[str, Any], options: _Options, *, record: Path | None = None)
 
 def _begin(client: ApiClient, request: dict[str, Any], chosen: Sequence[dict[str, Any]]) -> dict[str, Any]:
     """Start the rollout on exactly the machines and disks that the user saw, even if the selection has changed."""
+    # `disks` may be a rule such as `smallest`. `disks_by_machine` replaces it with the disks that the plan chose.
     body = {name: value for name, value in request.items() if name != "disks"}
     body["machines"] = [machine["name"] for machine in chosen]
     # "unnamed" is the API's word for a disk without an id.
@@ -412,6 +413,7 @@ def _begin(client: ApiClient, request: dict[str, Any], chosen: Sequence[dict[str
 
 
 def _confirm(action: str, chosen: Sequence[dict[str, Any]]) -> None:
+    """Ask for confirmation, but only if the work destroys data or interrupts a machine that is in use."""
     disks = sum(len(machine["disks"]) for machine in chosen)
     in_use = [machine["name"] for machine in chosen if machine["in_use"]]
     losses = [f"destroys the data on {output.pluralize(disks, 'disk')}"] if disks else []
@@ -424,6 +426,7 @@ def _confirm(action: str, chosen: Sequence[dict[str, Any]]) -> None:
 
 
 def _note_plan(machines: Sequence[dict[str, Any]]) -> None:
+    """Print each machine's disks and use, and then the skipped machines, grouped by the reason."""
     skipped: dict[str, list[str]] = {}
     for machine in machines:
         if machine["skipped"]:
