@@ -173,7 +173,7 @@ class WireGuardLink:
         await self._load_rules()
         if (port := await _port_of(_INTERFACE)) != self._port:
             _check_free(self._port)
-        # An earlier daemon's interface stays, because private networks still use it.
+        # Make the interface only if none answers. An earlier daemon's stays, because private networks still use it.
         if port is None:
             await remove_interface(_INTERFACE, self._process)
             self._process = await add_interface(_INTERFACE)
@@ -184,7 +184,7 @@ class WireGuardLink:
         endpoints = {link.public_key: link.endpoint for link in (*(self._peers or ()), *(move.peer for move in moves))}
         # WireGuard learns a peer's new IP address before the peer reports it. So keep WireGuard's endpoint for each
         # peer that has a session and whose reported endpoint is unchanged.
-        unchanged = {peer for peer, _ in endpoints.items() & self._reported_endpoints.items()}
+        unchanged = {peer for peer, endpoint in endpoints.items() if self._reported_endpoints.get(peer) == endpoint}
         roaming = unchanged & await _keys_with_session()
         text = configuration(key, moves, self._peers or (), port=self._port, roaming=roaming)
         await run_program("wg", "syncconf", _INTERFACE, "/dev/stdin", stdin=text.encode())
@@ -280,7 +280,8 @@ def configuration(
     addresses_by_key = defaultdict[bytes, list[str]](list)
     for link, address in admitted:
         addresses_by_key[link.public_key].append(str(address))
-    for link in {link.public_key: link for link, _ in admitted}.values():
+    links_by_key = {link.public_key: link for link, _ in admitted}
+    for link in links_by_key.values():
         lines += [
             "[Peer]",
             f"PublicKey = {base64.b64encode(link.public_key).decode()}",
@@ -308,6 +309,7 @@ def _ruleset(
         for move in moves
         if move.incoming
     ]
+    # A mirror relay, which runs as root, connects to this host's own QEMU over the loopback interface.
     loopback_matches = [f'"lo" ip6 daddr {ends.own}' for ends in relayed]
     for_relays = [
         f"iifname {match} {rule}"

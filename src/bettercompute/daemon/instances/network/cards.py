@@ -92,7 +92,7 @@ class Rule:
 
     def covers(self, protocol: str, port: int) -> bool:
         """Return whether the rule matches this protocol and port, for any peer. A protocol without ports has port 0."""
-        first, last = self.ports or (port, port)
+        first, last = self.ports or (port, port)  # a rule without ports matches every port
         return self.protocol in ("", protocol) and first <= port <= last
 
 
@@ -276,12 +276,8 @@ class Card:
         """Return whether its tap proxies NDP for an IPv6 address on demand. Its gateways are always answered."""
         is_routed = not (address.is_link_local or address.is_multicast or address.is_loopback or address.is_unspecified)
         is_own = any(address in prefix for prefix in self.all_prefixes)
-        return (
-            self.has_ndp_proxy
-            and is_routed
-            and not is_own
-            and all(address != old_gateway.ip for old_gateway in self.old_gateways)
-        )
+        is_old_gateway = any(address == old_gateway.ip for old_gateway in self.old_gateways)
+        return self.has_ndp_proxy and is_routed and not is_own and not is_old_gateway
 
     def upstream_mac(self, address: Address) -> str | None:
         """Return the MAC address of one of its public addresses. None: the uplink's."""
@@ -329,7 +325,7 @@ def card_of(entry: messages.InstanceSpec, sources: Sources | None = None) -> Car
         floating_prefixes = tuple(ip_network(address.prefix) for address in entry.floating_addresses)
         versions = {address.version for address in routed}
         translated = floating.find_nat_address(entry)
-        # The key is the owner and a private network's id. The empty id stands for the public or NAT network.
+        # `sources` has the members of each firewall, by owner and private network id. "" is the public or NAT network.
         members = (sources or {}).get((entry.owner, ""), {})
         egress = tuple(parse_rule(rule, members) for rule in entry.network_policy.egress)
         return Card(

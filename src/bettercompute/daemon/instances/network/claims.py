@@ -66,6 +66,7 @@ def check_reachable(card: Card, routing: Routing) -> list[tuple[Address, Interfa
         for router in routing.routers:
             if router in prefix:
                 raise AddressInUse(f"{router} is the host's router")
+        # Probe on each live Ethernet interface whose subnet has the address, and for a public one on the uplinks too.
         for interface in host_interfaces:
             _check_against_host_addresses(card, address, prefix, interface)
             on_segment = any(address in own.network for own in interface.addresses)
@@ -94,9 +95,8 @@ def _check_against_host_addresses(card: Card, address: Address, prefix: Prefix, 
 def check_routes(card: Card, routing: Routing) -> None:
     """Raise `InstanceFailed` if another guest of this host has one of a guest's addresses."""
     for routed, tap in routing.routes.items():
-        if tap != card.tap and any(
-            routed.network_address in own or own.network_address in routed for own in card.prefixes
-        ):
+        overlaps = any(routed.network_address in own or own.network_address in routed for own in card.prefixes)
+        if tap != card.tap and overlaps:
             raise AddressInUse(f"another guest of this host has {routed}")
 
 

@@ -46,7 +46,8 @@ def configuration(cards: Sequence[Card], nameservers: Sequence[Address]) -> str:
     # Skip the guests that have their own process, because the shared process would refuse their leases.
     lines += sorted(f"except-interface={card.tap}" for card in cards if card.private_side)
     cards = [card for card in cards if not card.private_side]
-    # A range only has to contain the addresses, and `shared-network` ties it to the taps.
+    # dnsmasq leases only addresses that lie in a range, so each guest's /8 becomes one. No tap has an address in such
+    # a range, so `shared-network` ties it to the address that all taps have.
     for block in sorted({ip_network((card.address(4), 8), strict=False) for card in cards}):
         lines.append(f"dhcp-range={block.network_address},static,{block.netmask},{_LEASE_S}")
         lines.append(f"shared-network={DHCP_SERVER},{block.network_address}")
@@ -128,13 +129,14 @@ async def serve(cards: Sequence[Card], nameservers: Sequence[Address]) -> None:
     """Let dnsmasq serve exactly these guests, and end it if there are none. Raises `InstanceFailed`."""
     needs_shared = any(not nic.private_side for nic in cards)
     shared = _by_mark([configuration(cards, nameservers)]) if needs_shared else {}
+    # The configurations by their marker arguments, and the marker of each running process by its folder in /proc.
     to_start = shared | _by_mark(_private_configurations(cards, nameservers))
     running = await run_blocking(lambda: dict(_running()))
     # Of the sockets that share a port, the newest that matches gets a request. So the shared process must be the
     # oldest, and starting it means restarting all others after it.
-    restarts_all = not shared.keys() <= set(running.values())
+    must_start_shared = any(mark not in running.values() for mark in shared)
     for process, mark in running.items():
-        if not restarts_all and mark in to_start:
+        if not must_start_shared and mark in to_start:
             del to_start[mark]  # it already runs with this configuration
         else:
             await _end(process)

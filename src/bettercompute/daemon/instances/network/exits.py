@@ -72,16 +72,17 @@ async def describe_wrong_nat_egress(cards: Sequence[Card], routing: Routing, out
 
     The kernel routes a packet before NAT changes its source, so a routing rule for the public address does not match.
     """
-    # `outlets` has each tap's source NAT mapping, and `nic.translation` maps a floating address to the guest's own.
     if len(routing.uplinks[4]) < 2:
         return ""
+    # `outlets` has each tap's source NAT mapping, and `nic.translation` maps a floating address to the guest's own.
     sources = {nic.tap: list(_nat_sources(nic, outlets.get(nic.tap))) for nic in cards}
     senders = [(nic.address(4), nic) for nic in cards if sources[nic.tap]]
-    # A floating address in no subnet of the host belongs where the routing rules send it.
     translated = [(address, nic) for nic in cards for address in nic.translation]
     exits_by_rule = {address: name for (address, _), name in await _exits(translated)}
     for (own, nic), leaves_by in await _exits(senders):
         for address in sources[nic.tap]:
+            # An address belongs on the uplinks whose subnet has it. Without one, a floating address belongs where the
+            # routing rules send it, and any other address may leave by any uplink.
             expected = _uplinks_in_subnet(address, routing) or {exits_by_rule.get(address, leaves_by)}
             # Default routes of equal metric lead to the same upstream.
             is_multipath = {leaves_by, *expected} <= set(routing.default_exits[4])
@@ -126,6 +127,7 @@ async def _exits(senders: Sequence[_Sender]) -> list[tuple[_Sender, str]]:
 
 
 def _describe_wrong_exit(address: Address, nic: Card, leaves_by: str, routing: Routing) -> str:
+    # The host's subnets that contain the address, by interface.
     subnets = {
         name: own.network
         for name, interface in routing.interfaces.items()

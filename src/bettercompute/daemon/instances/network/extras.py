@@ -60,7 +60,8 @@ class Grant:
         """`ordered` are the newly assigned floating addresses, which are taken without a probe."""
         self.troubles: dict[str, InstanceFailed] = {}
         """By tap: the first feature that a guest does not get, with the reason."""
-        self._routing = self._routing_without_floating_routes = routing
+        self._routing = routing
+        self._routing_without_floating_routes = routing  # `decide` removes those routes
         self._denial = denial
         self._newly_assigned = ordered
         self._taken_ports: set[tuple[str, int]] = set()
@@ -151,7 +152,8 @@ class Grant:
         """
         routing = self._routing
         address = address_in(prefix)
-        # A floating address has no gateway of its own, and `imported` leaves the other address of its /31 unchecked.
+        # `claims` checks only a NIC's own addresses, so make a NIC that has the floating address as its own. That
+        # address has no gateway, and `imported=True` makes `claims` leave the other address of its /31 unchecked.
         single_address_nic = replace(
             nic.without_extras, addresses=(address,), prefixes=(prefix,), nat=False, imported=True
         )

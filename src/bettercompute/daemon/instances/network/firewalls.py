@@ -27,6 +27,7 @@ __all__ = ["explain", "find_obstacle"]
 # zone, because a policy for `trusted` would open that zone's other interfaces too. The commands are joined by `;`,
 # so each runs even if the previous one fails because its object exists. The last command is needed because a reload
 # keeps the zone that an interface was given by hand.
+# `{0}` is the name prefix of our interfaces, which also names the zone.
 _FIREWALLD: Final = "; ".join(
     f"firewall-cmd {arguments}"
     for arguments in (
@@ -60,7 +61,7 @@ async def explain(drops: Sequence[Drop]) -> str:
     directions = {drop.way.outwards for drop in drops}
     if all(drop.way.arrives_by == BRIDGE for drop in drops):
         preposition = "in the private networks of"
-    elif len(directions) == 2:
+    elif len(directions) == 2:  # both outwards and inwards
         preposition = "for"
     else:
         preposition = "from" if drops[0].way.outwards else "to"
@@ -86,8 +87,8 @@ async def _culprit(drop: Drop) -> tuple[str, str]:
             return f"the setting net.ipv4.conf.{way.arrives_by}.forwarding=0", fix
         if rules := await _legacy_rules(program):
             return _of_iptables(f"{program}-legacy", rules, prefix)
-        ends = [way.address, FAR[way.address.version]]
-        source, target = ends if way.outwards else reversed(ends)
+        internet = FAR[way.address.version]
+        source, target = (way.address, internet) if way.outwards else (internet, way.address)
         question = f"ip route get {target} from {source} iif {way.arrives_by}"
         return "a route, a routing rule or a filter of an interface", f"ip rule; {question}"
     if trace_step.table == "firewalld":

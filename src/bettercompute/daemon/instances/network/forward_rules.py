@@ -149,8 +149,12 @@ def _between_taps(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
     yield from chain(
         "between_taps", [*sender_rules, receiver_rule, "iifname vmap @sent", "oifname vmap @received", _ADMIT]
     )
-    if not has_nat:
-        return
+    if has_nat:
+        yield from _from_guest(nics, around)
+
+
+def _from_guest(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
+    """Apply the receiver's rules to a packet from another guest. A stranger is treated like a sender from outside."""
     neighbours = neighbour_set_names_by_tap(nics)
     yield from verdict_map("neighbours", {tap: f"goto from_{name}" for tap, name in neighbours.items()})
     for name in sorted(set(neighbours.values())):
@@ -219,7 +223,7 @@ def _ingress(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
         # A public address is open if the guest has no inbound rules. Otherwise only ICMP is always allowed.
         public_rule = f"{ICMP} return" if nic.ingress else "return"
         public_versions = [version for version in HEADER if not nic.is_behind_nat(version)]
-        if len(public_versions) == 2:
+        if len(public_versions) == 2:  # neither IPv4 nor IPv6 is behind NAT
             rules.append(public_rule)
         elif public_versions:
             rules.append(f"meta nfproto ipv{public_versions[0]} {public_rule}")
@@ -231,7 +235,7 @@ def _ingress(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
         # A published port is open only at the host's address.
         rules += [f"{match} drop" for match in floating_matches if nic.open_ports]
         rules += sorted({f"ct status dnat {port.protocol} dport {port.guest_port} return" for port in nic.open_ports})
-        if rules == ["return"]:
+        if rules == ["return"]:  # the guest is open to all, so it needs no chain of its own
             verdicts[nic.tap] = "return"
         elif rules:
             verdicts[nic.tap] = f"goto ingress_{nic.tap}"

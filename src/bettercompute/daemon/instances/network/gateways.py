@@ -100,12 +100,13 @@ def _from_guest(nic: Card, side: PrimaryPrivateNic) -> Iterator[str]:
     ranges = anonymous_set(merge_prefixes(side.ranges, 4))
     rules = [
         *(_answer_arp(address, tap=side.tap) for address in (*gateways, *_HOST_SERVICES)),
-        *([f"ip daddr 255.255.255.255 udp dport 67 goto out_{nic.tap}"] if nic.dhcp else []),
+        *([f"ip daddr 255.255.255.255 udp dport 67 goto out_{nic.tap}"] if nic.dhcp else []),  # a DHCP broadcast
         # If another VM of the network has the gateway's address, the guest learns that VM's MAC address for the
         # gateway. Redirect such frames to the host if they leave the network.
         *(f"ether daddr {MAC_PREFIX}{gateway.packed.hex(':')} ip daddr != {ranges} {_TO_HOST}" for gateway in gateways),
-        f"ether daddr != {GATEWAY_MAC_ADDRESS} accept",
+        f"ether daddr != {GATEWAY_MAC_ADDRESS} accept",  # the private network's bridge handles all other frames
         "ether type != ip drop",
+        # A ping to the gateway goes to the gateway behind NAT. `_to_guest` translates the reply back.
         *(
             f"ip daddr {gateway} icmp type echo-request ip daddr set {nic.gateway} goto out_{nic.tap}"
             for gateway in gateways
@@ -124,10 +125,10 @@ def _from_guest(nic: Card, side: PrimaryPrivateNic) -> Iterator[str]:
 
 def _to_guest(nic: Card, side: PrimaryPrivateNic) -> Iterator[str]:
     """Yield the chains that pass frames from the veth pair to the guest's private tap."""
-    pong = f"ip saddr {nic.gateway} icmp type echo-reply ip saddr set {side.gateway} goto in_{nic.tap}"
+    ping_reply = f"ip saddr {nic.gateway} icmp type echo-reply ip saddr set {side.gateway} goto in_{nic.tap}"
     rules = [
         "ether type != ip drop",
-        *([pong] if side.gateway else []),
+        *([ping_reply] if side.gateway else []),
         # The provider's own network may use the same range, and must not pass for a member.
         f"ip saddr {anonymous_set(merge_prefixes(side.ranges, 4))} drop",
         f"goto in_{nic.tap}",

@@ -26,6 +26,7 @@ import re
 import socket
 import weakref
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from dataclasses import replace
 from ipaddress import ip_address, ip_network
 from pathlib import Path
@@ -178,7 +179,9 @@ class HostNetwork:
             taps_with_moved_addresses = _pooled_taps_with_moved_addresses(entries, nics, before=previous_nics or {})
             with _as_failure():
                 # A guest whose addresses now belong to another host must stop sending from them.
-                cut_off = [tap for tap in taps_with_moved_addresses if nics[tap].is_elsewhere and tap in tap_counters()]
+                cut_off = [
+                    tap for tap in taps_with_moved_addresses if nics[tap].is_elsewhere and tap in _interface_names()
+                ]
                 if cut_off:
                     await run_ip(f"link set {tap} down" for tap in cut_off)
                 # `in_use`: the host may still have settings, rules or devices that we made.
@@ -225,7 +228,7 @@ class HostNetwork:
     async def reserve_tap(self, entry: messages.InstanceSpec) -> Tap | None:
         """Give a guest with a public address a tap that QEMU can open while `attach` still probes."""
         nic = card_of(entry)
-        if not nic.public_addresses or nic.private_side or nic.tap in tap_counters():
+        if not nic.public_addresses or nic.private_side or nic.tap in _interface_names():
             return None
         with _as_failure():
             await run_ip([reserved_tap_command(nic.tap, multi_queue=nic.queues > 1)])
@@ -246,9 +249,9 @@ class HostNetwork:
         nic = card_of(entry)
         with _as_failure():
             # Skip a running guest. The first `apply` and `watch` restore missing routes for all guests at once.
-            # The keys of `tap_counters()` are the names of all existing interfaces.
-            has_devices = {nic.tap, nic.attached_tap} <= tap_counters().keys()
-            if not (has_devices and await is_held(nic.attached_tap)):
+            has_devices = {nic.tap, nic.attached_tap} <= _interface_names()
+            is_running = has_devices and await is_held(nic.attached_tap)
+            if not is_running:
                 try:
                     routing = await self._read_routing()
                     if not await self._early_probes.confirm_addresses_free(nic, routing):
@@ -284,7 +287,7 @@ class HostNetwork:
         with _as_failure():
             async with self._lock:
                 requested, cards = self._requested or {}, self._granted or {}
-                if tap not in requested or tap not in cards or tap not in tap_counters():
+                if tap not in requested or tap not in cards or tap not in _interface_names():
                     return
                 nic = replace(cards[tap], is_elsewhere=False)
                 self._requested = requested | {tap: replace(requested[tap], is_elsewhere=False)}
@@ -361,7 +364,8 @@ class HostNetwork:
             # the lost packet, so probe again.
             if drops:
                 routing = await self._read_routing()
-                if not held <= self._probeable_taps(routing):
+                has_guest_stopped = bool(held - self._probeable_taps(routing))
+                if has_guest_stopped:
                     drops = await self._find_drops(routing)
         return await explain(drops)
 
@@ -476,7 +480,7 @@ class HostNetwork:
         side = nic.private_side
         if nic.tap not in routing.interfaces:
             # A tap from `reserve_tap` exists already, but `routing.interfaces` leaves it out.
-            tap_commands = new_tap(nic.tap, multi_queue=nic.queues > 1, is_reserved=nic.tap in tap_counters())
+            tap_commands = new_tap(nic.tap, multi_queue=nic.queues > 1, is_reserved=nic.tap in _interface_names())
             await run_ip(new_veth_commands(nic, mtu=side.mtu) if side else tap_commands)
             await self._counters.begin(nic.tap)
         kernel_settings.configure_tap(nic)
@@ -484,7 +488,7 @@ class HostNetwork:
             await self._add_gateway(nic, side)
 
     async def _add_gateway(self, nic: Card, side: PrimaryPrivateNic) -> None:
-        if side.tap not in tap_counters():
+        if side.tap not in _interface_names():
             raise InstanceFailed("network-failed", "the host has no tap for the private NIC: see `doctor`")
         kernel_settings.isolate(nic.peer)
         await run_ip([f"link set {nic.peer} up"])
@@ -498,7 +502,7 @@ class HostNetwork:
         """
         self._early_probes.cancel(name)
         async with self._lock:
-            if name not in tap_counters():
+            if name not in _interface_names():
                 return
             routing = await self._read_routing()
             guest_tap = routing.interfaces.get(held_tap or name)
@@ -507,7 +511,7 @@ class HostNetwork:
             if not even_if_held and (is_reserved or is_open):
                 return
             prefixes = [prefix for prefix, tap in routing.routes.items() if tap == name]
-            # The proxies of this tap's addresses, and any whose address has no route left.
+            # Delete the proxies whose address is routed to this tap, or to no tap at all.
             answered = [proxy for proxy in routing.proxies if routing.routes.get(ip_network(proxy[0]), name) == name]
             self._announcements.end(answered)
             await run_ip([*(proxy_command("delete", *proxy) for proxy in answered), f"link delete {name}"])
@@ -549,7 +553,7 @@ class HostNetwork:
                 wanted_proxies |= claims.proxies_of(nic, routing)
             except ProgramFailed as failure:
                 log.warning("a guest's routes cannot be repaired", tap=nic.tap, problem=failure.message)
-                wanted_proxies |= claims.proxies_of(nic, routing) & routing.proxies
+                wanted_proxies |= claims.proxies_of(nic, routing) & routing.proxies  # keep its proxies, but add none
         await self._null_routes.enforce()
         stale_proxies = routing.proxies - wanted_proxies
         await run_ip(proxy_command("delete", *proxy) for proxy in stale_proxies)
@@ -565,10 +569,11 @@ class HostNetwork:
         """Return the requested NICs without the features that the host withholds, and record why it does."""
         grant = Grant(routing, denial=self._denial, ordered=self._newly_assigned)
         nics = await grant.decide(self._requested or {})
-        # A guest that has not started yet takes its contested addresses when it does.
-        waiting = (nic for nic in nics.values() if nic.tap not in routing.interfaces)
         self._troubles = grant.troubles
-        self._newly_assigned &= {prefix for nic in waiting for prefix in nic.contested}
+        # A newly assigned address skips the probe only this once. The exception is a contested address of a guest
+        # that has not started yet: it skips the probe when the guest starts.
+        not_started = (nic for nic in nics.values() if nic.tap not in routing.interfaces)
+        self._newly_assigned &= {prefix for nic in not_started for prefix in nic.contested}
         return nics
 
     async def _serve_dhcp(self, nics: Sequence[Card]) -> None:
@@ -583,6 +588,7 @@ class HostNetwork:
         self._may_have_dnsmasq = bool(nics)
 
     def _wiring(self, nic: Card, routing: Routing) -> Iterator[str]:
+        """Return the `ip` commands that route a guest's addresses to its tap."""
         metadata = self._metadata[0] if self._metadata and not self._metadata[0].is_unspecified else None
         return wiring(nic, routing, metadata=metadata)
 
@@ -708,6 +714,11 @@ def _pooled_taps_with_moved_addresses(
     return [tap for tap, nic in before.items() if tap in pooled and nics[tap].is_elsewhere != nic.is_elsewhere]
 
 
+def _interface_names() -> AbstractSet[str]:
+    """Return the names of the interfaces that exist now. Unlike `Routing.interfaces`, they include reserved taps."""
+    return tap_counters().keys()
+
+
 async def _listing(command: str) -> str:
     """Return what `nft` lists, or an empty text if the thing does not exist."""
     try:
@@ -723,9 +734,8 @@ async def _remove_stale(routing: Routing, nics: Mapping[str, Card], *, before: M
         await run_blocking(lambda: netlink.forget_connections(list(stale)))
     # Forget the connections to new ports too. Conntrack would keep leading a client that tried the port before its
     # publication to the host itself.
-    old_ports, new_ports = (
-        {(tap, port) for tap, nic in by_tap.items() for port in nic.ports} for by_tap in (before or {}, nics)
-    )
+    old_ports = {(tap, port) for tap, nic in (before or {}).items() for port in nic.ports}
+    new_ports = {(tap, port) for tap, nic in nics.items() for port in nic.ports}
     if before is not None and old_ports != new_ports:
         await run_blocking(lambda: netlink.forget_connections_to([port for _, port in old_ports ^ new_ports]))
     return routing.without(stale)
