@@ -169,9 +169,8 @@ class InstancesPart:
             self._report_due.set()
         specs = [] if refused else self._section().instances
         if self._worker is None and self._capacity is not None and not refused:
-            # The worker is needed for a spec that requests a VM (`is_obeyed`), a null route (`blocks`) or a storage
-            # pool.
-            if any(map(is_obeyed, specs)) or self._section().blocks or self._section().pools:
+            requests_vm = any(map(is_obeyed, specs))
+            if requests_vm or self._section().blocks or self._section().pools:  # `blocks` are null routes
                 self._begin_worker()
             else:
                 self._was_empty = True
@@ -192,8 +191,9 @@ class InstancesPart:
         if (statuses := self._statuses()) is not None:
             report.instances.extend(statuses)
             for status in report.instances:
-                status.ClearField("spec")
+                status.ClearField("spec")  # only the signed statement carries specs
             report.volume_storage.CopyFrom(self._storage)
+            # An instance has run out of disk space, although the last measurement found some.
             if not self._fitness.is_full and any(status.reason in _NO_SPACE_REASONS for status in statuses):
                 self.measure_soon()
 
@@ -201,6 +201,7 @@ class InstancesPart:
         """Fill in the instances and the capacity, which the node signs."""
         statuses = self._statuses()
         # The worker's first poll of the runtime can take minutes, and a host that reports no capacity gets no new VMs.
+        # A host that was empty need not wait for that poll: it knows that it has no instances.
         if statuses is None and self._was_empty and self._refusal() is None:
             statuses = []
         if self._capacity is not None and statuses is not None:
@@ -383,9 +384,11 @@ class InstancesPart:
         return await fetch(ref)
 
     async def _measure(self) -> None:
+        """Measure the capacity and the disks, and start the worker if the host's folder turns out to have instances."""
         if (hosting := self._hosting) is None:
             return
         usage = DiskUsage()
+        # Taken before the measurement: a disk that is completed meanwhile may have been measured half written.
         filled = _filled_among(self._statuses() or ())
         try:
             capacity, storage = await hosting.measure()
@@ -408,6 +411,7 @@ class InstancesPart:
         if capacity != self._capacity:
             self._report_due.set()
         self._capacity, self._storage, self._usage = capacity, storage, usage
+        # With thin disks, report again when the free space has changed by more than 1 % of the capacity.
         has_drifted = abs(self._free_bytes - self._reported_free_bytes) > capacity.disk_bytes // 100
         if self._section().thin_disks and (has_drifted or filled != self._filled):
             self._report_due.set()

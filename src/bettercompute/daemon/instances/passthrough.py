@@ -59,7 +59,8 @@ def cards_of(root: HostRoot, device_ids: Sequence[str]) -> tuple[Card, ...]:
             raise InstanceFailed(
                 "no-gpu", f"the host has no GPU at {address[:40]!r}: look for it with `lspci`, or migrate the instance"
             )
-    switches = () if lacks_nvswitches(root, device_ids) else nvswitches(root)
+    switches_stay_with_host = lacks_nvswitches(root, device_ids)
+    switches = () if switches_stay_with_host else nvswitches(root)
     cards = tuple(_card(sysfs, address) for address in (*dict.fromkeys(device_ids), *switches))
     passed = {function for card in cards for function in card.functions}
     for card in cards:
@@ -113,8 +114,10 @@ def isolation_of(root: HostRoot, address: str) -> tuple[str, str]:
     gpus = [member for member in members if _is_gpu(sysfs, member)]
     try:
         cards = [_card(sysfs, member) for member in gpus]
+        # Judge the best case, in which one guest gets all GPUs of the group.
+        passed = {function for card in cards for function in card.functions}
         for card in cards:
-            _check_groups(sysfs, card, {function for other in cards for function in other.functions})
+            _check_groups(sysfs, card, passed)
         _check_releasable(root, address)
     except InstanceFailed as failure:
         return "", failure.message
@@ -164,6 +167,7 @@ def _companions(sysfs: Findings, address: str) -> Iterator[str]:
 
 
 def _group(sysfs: Findings, function: str) -> str:
+    """Return the number of a function's IOMMU group. Raises `InstanceFailed` if no IOMMU isolates it."""
     group = sysfs.root.link_name(f"{PCI}/{function}/iommu_group")
     # VFIO's unsafe mode makes up groups, which would let the guest read all of the host's memory.
     if not group or sysfs.optional(f"{PCI}/{function}/iommu_group/name") == "vfio-noiommu":
@@ -198,15 +202,15 @@ def _check_releasable(root: HostRoot, address: str) -> None:
 
 def _check_unused(sysfs: Findings, device_ids: Sequence[str], *, with_switches: bool) -> None:
     """Refuse a GPU that is open. NVIDIA's driver never releases one, and unbinding it would hang in the kernel."""
-    # Maps each device file to its description for the error message.
-    nodes = {"/dev/nvidia-nvswitchctl": "the NVSwitches"} if with_switches else {}
+    device_by_file = {"/dev/nvidia-nvswitchctl": "the NVSwitches"} if with_switches else {}
     for address in device_ids:
-        nodes |= {f"/{file}": f"the GPU {address}" for file in device_files(sysfs.root, address)}
-    for pid, target in open_files(sysfs.root, nodes):
+        device_by_file |= {f"/{file}": f"the GPU {address}" for file in device_files(sysfs.root, address)}
+    for pid, path in open_files(sysfs.root, device_by_file):
+        device = device_by_file[path]
         name = printable(sysfs.optional(f"proc/{pid}/comm"))
         raise InstanceFailed(
             "device-busy",
-            f"pid {pid} ({name}) has {nodes[target]} open: stop it on the host, or bind the GPU to vfio-pci at boot",
+            f"pid {pid} ({name}) has {device} open: stop it on the host, or bind the GPU to vfio-pci at boot",
         )
 
 

@@ -110,7 +110,8 @@ class PortBlocks:
         self, senders: Mapping[str, Sender], *, own_addresses: Sequence[str], published: Collection[int], now_ms: int
     ) -> None:
         """Let exactly these allocations have a block. `own_addresses` are those that masquerading may choose."""
-        if self._last_inputs != (inputs := (senders, own_addresses, published)):
+        inputs = (senders, own_addresses, published)
+        if inputs != self._last_inputs:
             self._leases = self._renewed(senders, own_addresses, published, now_ms=now_ms)
             self._last_inputs = inputs
         if self._leases != self._stored:
@@ -119,8 +120,9 @@ class PortBlocks:
     def reported(self) -> list[messages.NatLease]:
         """Return the active leases, and the latest ended ones, which the control plane may have missed."""
         leases = self._leases
-        oldest_ms = max((lease.until_ms for lease in leases), default=0) - _REPORTED_FOR_MS
-        recently_ended = [lease for lease in leases if lease.until_ms > max(oldest_ms, 0)]
+        last_end_ms = max((lease.until_ms for lease in leases), default=0)
+        cutoff_ms = max(last_end_ms - _REPORTED_FOR_MS, 0)  # not negative, or active leases would count as ended
+        recently_ended = [lease for lease in leases if lease.until_ms > cutoff_ms]
         active = [lease for lease in leases if lease.is_active]
         return [lease.message for lease in (*recently_ended[-MAX_ENDED_NAT_LEASES:], *active)]
 
@@ -142,8 +144,8 @@ class PortBlocks:
         before = {lease.allocation_id: lease for lease in self._leases if lease.is_active}
         usable = _usable(self._blocks(own_addresses), published) if senders else []
         # Never-used blocks come first, and then the others in the order in which they were freed.
-        freed = {lease.block: place for place, lease in enumerate([*ended, *before.values()])}
-        usable.sort(key=lambda block: freed.get(block, -1))
+        last_use = {lease.block: position for position, lease in enumerate([*ended, *before.values()])}
+        usable.sort(key=lambda block: last_use.get(block, -1))
         active = []
         unchanged_ids = set()
         for allocation_id, block in _assign(senders, self.held, usable).items():
@@ -173,7 +175,8 @@ class PortBlocks:
         blocks = []
         # Without NAT addresses, the blocks are on the host's own address, which `Block` writes as "".
         for address in self._nat_addresses or ("",):
-            start = _FIRST_HIGH_PORT if address in ("", *own_addresses) else _FIRST_UNPRIVILEGED_PORT
+            is_hosts_own = address in ("", *own_addresses)
+            start = _FIRST_HIGH_PORT if is_hosts_own else _FIRST_UNPRIVILEGED_PORT
             firsts = range(start, _PORTS - self._size + 1, self._size)
             blocks += [Block(address, first, first + self._size - 1) for first in firsts]
         # Guests spread over the addresses, so that a blocklisted one hits fewer of them.
@@ -223,7 +226,7 @@ def _assign(senders: Mapping[str, Sender], held: Mapping[str, Block], usable: Se
     for allocation_id, block in previous.items():
         if not owners[block]:
             give(allocation_id, block)
-    free = [block for block in reversed(usable) if not owners[block]]
+    free = [block for block in reversed(usable) if not owners[block]]  # `pop` takes the one that is free for longest
     # Each remaining guest gets a free block. If none is left, it shares its previous block, or else the least crowded.
     for allocation_id in dict.fromkeys([*previous, *senders]):
         if allocation_id in assigned:
@@ -240,10 +243,9 @@ def _assign(senders: Mapping[str, Sender], held: Mapping[str, Block], usable: Se
 
 def _host_addresses(block: Block, sender: Sender, own_addresses: Sequence[str]) -> tuple[str, ...]:
     """Return those of the host's own addresses that the sender's packets may have as their source."""
-    ipv4 = [
-        own_address for own_address in own_addresses if ":" not in own_address and block.address in ("", own_address)
-    ]
-    ipv6 = [own_address for own_address in own_addresses if ":" in own_address]
+    # A block without a NAT address may leave from any of the host's IPv4 addresses. IPv6 always may.
+    ipv4 = [address for address in own_addresses if ":" not in address and block.address in ("", address)]
+    ipv6 = [address for address in own_addresses if ":" in address]
     return (*(ipv4 if 4 in sender.versions else ()), *(ipv6 if 6 in sender.versions else ()))
 
 

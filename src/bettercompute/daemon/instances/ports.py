@@ -71,7 +71,7 @@ class Copy:
     async def close(self) -> None:
         """Free its space. A file system takes seconds for a large file."""
         if isinstance(self.file, io.BytesIO):
-            self.file.close()  # virtual time has no threads
+            self.file.close()  # a simulated disk: the simulator's virtual time cannot wait for a thread
         else:
             await asyncio.to_thread(self.file.close)
 
@@ -260,7 +260,7 @@ class Network(Protocol):
         ...
 
     def null_routed(self, allocation_id: str) -> Sequence[str]:
-        """Return the prefixes of a spec's blocks whose blackhole routes are in place."""
+        """Return an allocation's blocked prefixes (its spec's `blocks`) whose blackhole routes are in place."""
         ...
 
     async def attach(self, entry: messages.InstanceSpec) -> Tap:
@@ -358,6 +358,7 @@ class Ports:
     other_runtimes: tuple[str, ...] = ()
     """The names of the runtimes that `runtime` supports besides the host's default one."""
     chains: Chains | None = None
+    """For streamed backups. `store` takes plain copies."""
     snapshots: DiskSnapshots | None = None
     moving: Moving | None = None
     """For live migrations."""

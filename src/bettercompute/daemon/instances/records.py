@@ -134,22 +134,25 @@ class FileRecords:
         such writes are frequent, and would use the ballast up.
         """
         if (data := self._files.read(path)) is None:
-            return record.deleted
+            return record.deleted  # a new file: either a new instance, or a deletion, which has its own path
         with contextlib.suppress(*_DAMAGED):
-            only_usage = record.phase is Phase.UP and dataclasses.replace(_decode(data), meter=record.meter) == record
-            return not only_usage
+            if record.phase is not Phase.UP:
+                return True
+            stored_with_new_usage = dataclasses.replace(_decode(data), meter=record.meter)
+            return stored_with_new_usage != record
         return True  # the stored record is damaged
 
     def _ballast(self) -> Ballast:
         return Ballast(self._folder / "ballast", min(_BALLAST_BYTES, shutil.disk_usage(self._folder).total // 100))
 
     def _replace(self, path: Path, data: bytes) -> None:
-        for folder in reversed([folder for folder in path.parents if not folder.is_dir()]):
+        missing_folders = [folder for folder in path.parents if not folder.is_dir()]
+        for folder in reversed(missing_folders):
             folder.mkdir(exist_ok=True)
             folder.chmod(_FOLDER_MODE)  # the unit's umask is 0077
             self._files.sync_folder(folder.parent)
         if path.parent.stat().st_mode & _FOLDER_MODE != _FOLDER_MODE:
-            path.parent.chmod(_FOLDER_MODE)  # bcd was killed between the two calls above
+            path.parent.chmod(_FOLDER_MODE)  # an earlier bcd was killed between `mkdir` and `chmod`
         replace_file(self._files, path, data)
 
 

@@ -311,6 +311,7 @@ def iso_hashes_of(entry: messages.InstanceSpec) -> tuple[bytes, ...]:
 def peer_stage(situation: Situation) -> handover.Stage:
     """Return the other host's stage in a live migration, as that host or the control plane has reported it."""
     record = situation.record
+    # The control plane hands the guest to this host (`took_over`) only after the old host has released it.
     if record is not None and record.move.move.incoming and record.entry.took_over == record.move.move.move_id:
         return handover.RELEASED
     return situation.peer_stage
@@ -366,6 +367,7 @@ def accept(record: Record, entry: messages.InstanceSpec) -> Record:
         entry = changed(before, state=_DELETED, changed_at_ms=entry.changed_at_ms)
     if _repeats_past_power_cut(record, entry):
         entry = changed(entry, forced_at_ms=0)
+    # `device_ids` are its GPUs, which a running guest cannot change.
     must_stop = (
         not _wants_guest(entry, record.move) or entry.device_ids != before.device_ids or leaves_network(record, entry)
     )
@@ -434,10 +436,9 @@ def stands_in_way(other: Situation, entry: messages.InstanceSpec) -> bool:
     if other.record is None or other.record.phase is Phase.DOWN or other.entry.state == _RUNNING or other.failure:
         return False
     other_spec = other.record.entry
-    shared = _addresses(other_spec) & _addresses(entry) or set(other_spec.device_ids) & set(entry.device_ids)
-    return bool(shared) or (
-        other_spec.allocation_id != entry.allocation_id and machine_uuid(other_spec) == machine_uuid(entry)
-    )
+    if _addresses(other_spec) & _addresses(entry) or set(other_spec.device_ids) & set(entry.device_ids):
+        return True
+    return other_spec.allocation_id != entry.allocation_id and machine_uuid(other_spec) == machine_uuid(entry)
 
 
 def _addresses(spec: messages.InstanceSpec) -> set[str]:
@@ -505,7 +506,7 @@ def next_step(situation: Situation, *, now_ms: int) -> tuple[Step | None, int]:
         else:  # the shutdown timeout ends before the next press, so cut the power then
             step, due_ms = Step.CLEAR, cut_ms
     failure = situation.failure
-    # What a failed start has left behind is cleared at once; only the next attempt waits.
+    # What a failed start has left behind is cleared at once. Only the next attempt waits, which begins with PREPARE.
     if failure is not None and (step is failure.step or (step is Step.PREPARE and failure.step is Step.START)):
         due_ms = max(due_ms, failure.retry_at_ms)
     return step, max(0, due_ms - now_ms)
@@ -590,8 +591,8 @@ def _step_of_deleted(situation: Situation, record: Record) -> Step | None:
         return Step.DISCARD  # it never ran, so this works while the runtime is down
     if not situation.looked:
         return None
-    remains = situation.guest is GuestState.RUNNING or (situation.guest is not None and not situation.cleared)
-    return Step.CLEAR if remains or record.phase is not Phase.DOWN else Step.DISCARD
+    runtime_has_guest = situation.guest is GuestState.RUNNING or (situation.guest is not None and not situation.cleared)
+    return Step.CLEAR if runtime_has_guest or record.phase is not Phase.DOWN else Step.DISCARD
 
 
 def _step_of_running(situation: Situation, record: Record) -> Step | None:
@@ -611,10 +612,11 @@ def _step_after_guest_ended(situation: Situation, record: Record) -> Step:
 
 
 def _step_of_down(situation: Situation, record: Record) -> Step | None:
+    """Return the step for a guest that has no process: clean up, then start it, or confirm that it is stopped."""
     if situation.guest is not None and not situation.cleared:
         return Step.CLEAR  # an old exit reason must not be taken for that of the next guest
     if _boots_after_dropped_migration(record):
-        return Step.ACCEPT
+        return Step.ACCEPT  # accepting the same spec again erases the dropped migration from the record
     is_being_copied = situation.held
     unlisted_disks = set(record.held_disks) - pool_choice.allowed_disk_ids(record.entry)
     if unlisted_disks and not is_being_copied:
@@ -653,7 +655,7 @@ def should_still_report_crash(earlier: messages.InstanceSpec, entry: messages.In
 
 
 def failure_after(earlier: Failure | None, step: Step, *, reason: str, message: str, now_ms: int) -> Failure:
-    """Return a failure whose retry delay is twice that of the earlier one: from 1 s to 5 minutes."""
+    """Return a failure whose retry delay doubles from 1 s to 5 minutes, before `_BAD_IMAGE_FACTOR` applies."""
     # A download may take longer than `_HEALTHY_MS` to fail, and that time must not reset the delay.
     downloads = step in {Step.PREPARE, Step.PRESS, Step.CHANGE_MEDIA}  # PRESS first fetches what the next start needs
     if earlier is not None and ((downloads and earlier.step is step) or now_ms - earlier.retry_at_ms <= _HEALTHY_MS):
@@ -735,11 +737,10 @@ def _state_of(situation: Situation) -> tuple[messages.InstanceState.ValueType, s
     if failure is not None and (paused := _state_of_paused_guest(failure, situation)):
         return paused
     if failure is not None and failure.step is not Step.CHANGE_MEDIA:
-        changing = messages.INSTANCE_STATE_CHANGING  # the guest runs on, and the step is tried again
-        states = {LOST: _DELETED, pool_choice.VOLUME_BUSY: changing, SNAPSHOT_LATE: changing, GROW_FAILED: changing}
-        return states.get(failure.reason, messages.INSTANCE_STATE_FAILED), failure.reason, failure.message
+        return _state_after_failure(failure), failure.reason, failure.message
     if record is not None and spec.state == _RUNNING and (migrated := _state_without_guest(situation, record)):
         return migrated
+    # RUNNING and STOPPED are reported only once the newest spec has been carried out.
     if record is not None and not record.deleted and record.done_ms == spec.changed_at_ms:
         if record.phase is Phase.UP and situation.stalled:
             return _PAUSED
@@ -748,6 +749,14 @@ def _state_of(situation: Situation) -> tuple[messages.InstanceState.ValueType, s
         if record.phase is Phase.DOWN and record.rests:
             return messages.INSTANCE_STATE_STOPPED, *_remark(record)
     return messages.INSTANCE_STATE_CHANGING, "", ""
+
+
+def _state_after_failure(failure: Failure) -> messages.InstanceState.ValueType:
+    if failure.reason == LOST:
+        return _DELETED
+    if failure.reason in (pool_choice.VOLUME_BUSY, SNAPSHOT_LATE, GROW_FAILED):
+        return messages.INSTANCE_STATE_CHANGING  # the guest runs on, and the step is tried again
+    return messages.INSTANCE_STATE_FAILED
 
 
 def _state_of_paused_guest(
@@ -793,7 +802,9 @@ def _remark_on_media(situation: Situation) -> tuple[str, str] | None:
     if situation.media is None:  # bcd may have been killed in the middle of a change
         return (ISO_PENDING, "the host is checking the CD drives") if situation.entry.cd_drives else None
     drives = zip(situation.entry.cd_drives, situation.media, strict=False)
-    if not (names := [drive.iso.name for drive, inserted_hash in drives if drive.iso.sha256 != inserted_hash]):
+    # The name is empty for a drive that should be empty.
+    names = [drive.iso.name for drive, inserted_hash in drives if drive.iso.sha256 != inserted_hash]
+    if not names:
         return None
     if pending_names := " and ".join(dict.fromkeys(filter(None, names))):
         return ISO_PENDING, f"the host is fetching {pending_names}, and inserts it then"

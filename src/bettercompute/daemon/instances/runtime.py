@@ -153,7 +153,7 @@ class Plan:
     hyperv: bool = True
     """False: the host's KVM lacks one of the enlightenments that Windows gets."""
     balloon: bool = False
-    """It gets a device by which it returns its free pages to the host."""
+    """The guest gets a device by which it returns its free pages to the host."""
     paused: bool = False
     """The guest starts paused, and runs only after `Ports.resume`. Only libvirt gets such a plan."""
 
@@ -220,7 +220,7 @@ class Runtime(Protocol):
         ...
 
     async def open_console(self, allocation_id: str, name: Literal["serial", "vnc"]) -> socket.socket:
-        """Return a connected, non-blocking socket."""
+        """Connect to a running guest's serial or VNC console, and return the non-blocking socket."""
         ...
 
     async def read_log(self, allocation_id: str, *, last_bytes: int) -> bytes:

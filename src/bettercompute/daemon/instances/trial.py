@@ -98,11 +98,12 @@ class Trial:
         sold_page_bytes: Collection[int],
     ) -> tuple[str, str] | None:
         """Return (reason, message) if no guest can be tested with this runtime and page size."""
-        missing = lacks.in_the_way(known_lacks, runtime=runtime, needs=[lacks.HUGE_PAGES] if page_bytes else [])
+        needs = [lacks.HUGE_PAGES] if page_bytes else []
+        blocking_lack = lacks.in_the_way(known_lacks, runtime=runtime, needs=needs)
         if runtime not in (LIBVIRT_KVM, CLOUD_HYPERVISOR):
             return "driver", "the guests of a driver are not tried"
-        if missing is not None:
-            return missing.reason, f"fix {missing.reason} first"
+        if blocking_lack is not None:
+            return blocking_lack.reason, f"fix {blocking_lack.reason} first"
         if page_bytes and (page_bytes in sold_page_bytes or not self._has_free_pages(page_bytes)):
             return "in-use", "these pages are sold, or too few are free"
         return None
@@ -144,7 +145,10 @@ class Trial:
         return Disk(path=disk, format="qcow2", serial="root")
 
     async def _boot(self, runtime: Runtime, plan: Plan) -> None:
-        """Wait for any output. Cloud Hypervisor has no BIOS to run the sector, but its firmware writes too."""
+        """Start the guest, and wait for any output on its serial line.
+
+        Cloud Hypervisor has no BIOS to run the sector, but its firmware writes to that line too.
+        """
         await runtime.start(plan)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_BOOT_S):

@@ -159,7 +159,9 @@ class Worker:
         """What the running guests need of another host, each distinct value once."""
         self._needs_numbers: dict[str, int] = {}
         """For each allocation, the position of its needs in `guest_needs`, counted from 1."""
-        self._loaded = self._polled = self._has_rules = False
+        self._loaded = self._polled = False
+        self._has_rules = False
+        """An instance has network rules, so the host's firewall must forward for it."""
         self._runtime_down = ""
         """Why the runtime does not answer. Empty: it does."""
         self._rules_lock = asyncio.Lock()
@@ -193,6 +195,7 @@ class Worker:
         for spec in sorted(self._specs, key=lambda spec: spec.changed_at_ms):
             self._spec_versions[spec.allocation_id] = spec.changed_at_ms
             self._apply_spec(spec)
+        # An instance that the node spec omits keeps running, as after a restore of the control plane's database.
         for allocation_id in sorted(self._instances.keys() - self._spec_versions.keys()):
             if self._instances[allocation_id].situation.gone:  # deleted and cleaned up
                 del self._instances[allocation_id]
@@ -231,19 +234,7 @@ class Worker:
             spec_changed_at_ms = self._spec_versions.get(allocation_id, 0)  # 0: the node spec does not list it
             if situation.gone and not spec_changed_at_ms:
                 continue
-            status = by_allocation[allocation_id] = rules.status_of(situation, runtime_down=self._runtime_down)
-            # Keep an ISO reason: a client that waits for a media change would take any other reason as success.
-            may_replace_reason = status.reason not in (ISO_PENDING, ISO_FAILED, ISO_HASH)
-            if (
-                status.state == messages.INSTANCE_STATE_RUNNING
-                and may_replace_reason
-                and (trouble := self._trouble_of(allocation_id))
-            ):
-                status.reason, status.message = trouble
-            status.needs_number = self._needs_numbers.get(allocation_id, 0)
-            agent_faults = self._agent_faults.get(allocation_id, AgentFaults())
-            agent_faults.add_to(status, situation.entry, may_replace=may_replace_reason)
-            status.null_routed.extend(self.ports.network.null_routed(allocation_id))
+            status = by_allocation[allocation_id] = self._status_of(allocation_id, situation)
             # The control plane has an older spec or none, as after a database restore, so report the host's copy.
             if spec_changed_at_ms < situation.entry.changed_at_ms:
                 status.spec.CopyFrom(situation.entry)
@@ -254,6 +245,20 @@ class Worker:
         # Trim the statuses until they fit into one report, together with the messages in `beside`.
         rules.fit(statuses, beside=[*self.ports.network.announced(), *self.nat_leases, *self.guest_needs])
         return statuses
+
+    def _status_of(self, allocation_id: str, situation: rules.Situation) -> messages.InstanceStatus:
+        """Return an instance's status, with what the worker knows of its network and its guest agent."""
+        status = rules.status_of(situation, runtime_down=self._runtime_down)
+        # Keep an ISO reason: a client that waits for a media change would take any other reason as success.
+        may_replace_reason = status.reason not in (ISO_PENDING, ISO_FAILED, ISO_HASH)
+        is_running = status.state == messages.INSTANCE_STATE_RUNNING
+        if is_running and may_replace_reason and (trouble := self._trouble_of(allocation_id)):
+            status.reason, status.message = trouble
+        status.needs_number = self._needs_numbers.get(allocation_id, 0)
+        agent_faults = self._agent_faults.get(allocation_id, AgentFaults())
+        agent_faults.add_to(status, situation.entry, may_replace=may_replace_reason)
+        status.null_routed.extend(self.ports.network.null_routed(allocation_id))
+        return status
 
     def pool_status(self, pool: messages.HostPool) -> messages.PoolStatus:
         """Return the host's status for a pool of its spec. Call it only once `statuses` is not None."""
@@ -376,10 +381,10 @@ class Worker:
 
     def _report_network(self) -> None:
         """Request a report if null routes or NAT leases have changed, and update the condition `NatDegraded`."""
-        found = {key: prefixes for key in self._instances if (prefixes := self.ports.network.null_routed(key))}
+        null_routed = {key: prefixes for key in self._instances if (prefixes := self.ports.network.null_routed(key))}
         announced = list(self.ports.network.announced())
-        if (found, announced) != (self._null_routed, self._announced):
-            self._null_routed, self._announced = found, announced
+        if (null_routed, announced) != (self._null_routed, self._announced):
+            self._null_routed, self._announced = null_routed, announced
             self._changed()
         if (nat := self.ports.nat) is not None:
             problem = nat.problem()
@@ -554,6 +559,7 @@ class Worker:
                 self._conditions.set(FORWARDING_BLOCKED, holds=bool(blocked), reason="firewall", message=blocked)
 
     async def _apply_rules(self) -> None:
+        """Give the network the recorded specs if its rules would change, and then set up the private networks."""
         # Wait until it is known which pools' guests must be off the network, because they may have failed over.
         await self._pool_watch.has_judged.wait()
         async with self._rules_lock:
@@ -561,6 +567,7 @@ class Worker:
             records = [record for record in all_records if record and _needs_rules(record)]
             # Take null routes from the newest spec, not from the record, which a download can keep outdated for hours.
             blocks = [self._instances[record.entry.allocation_id].situation.entry.blocks for record in records]
+            # While this host is isolated from a pool, that pool's guests get neither routes nor private networks.
             cut_off = {
                 record.entry.allocation_id for record in records if record.entry.pool.name in self._pool_watch.isolated
             }
@@ -588,13 +595,16 @@ class Worker:
                 if self._has_rules != bool(records):
                     self._has_rules = bool(records)
                     self._firewall_due.set()
-            if self.ports.segments is not None:
-                try:
-                    await self.ports.segments.apply(
-                        [record.entry for record in records], _section_without(cut_off, self._section())
-                    )
-                except (InstanceFailed, OSError) as error:  # its `watch` tries again, and other guests must start
-                    _log.warning("private networks could not be set up", why=str(error))
+            await self._apply_segments(records, cut_off=cut_off)
+
+    async def _apply_segments(self, records: Sequence[rules.Record], *, cut_off: Collection[str]) -> None:
+        if self.ports.segments is None:
+            return
+        try:
+            specs = [record.entry for record in records]
+            await self.ports.segments.apply(specs, _section_without(cut_off, self._section()))
+        except (InstanceFailed, OSError) as error:  # its `watch` tries again, and other guests must start
+            _log.warning("private networks could not be set up", why=str(error))
 
     async def _watch_segments(self) -> None:
         def report(problem: str) -> None:

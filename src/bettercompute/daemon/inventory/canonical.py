@@ -100,13 +100,13 @@ def bounded_section(name: str, section: messages.ProtoMessage) -> CanonicalSecti
     _sort_lists(section)
     while (excess_bytes := section.ByteSize() - MAX_INVENTORY_SECTION_BYTES) > 0:
         lists = {field.name: value for field, value in section.ListFields() if field.is_repeated}
-        longest, members = max(lists.items(), key=lambda item: sum(map(_member_bytes, item[1])))
+        longest_name, members = max(lists.items(), key=lambda item: sum(map(_member_bytes, item[1])))
         total = len(members)
-        freed_bytes = -_GAP_BYTES
-        while members and freed_bytes < excess_bytes:
+        freed_bytes = 0
+        while members and freed_bytes < excess_bytes + _GAP_BYTES:
             freed_bytes += _member_bytes(members.pop())
         reason = f"{TOO_LARGE}: {total - len(members)} of {total} are left out"
-        getattr(section, _GAPS_FIELD).add(what=longest, reason=reason)
+        getattr(section, _GAPS_FIELD).add(what=longest_name, reason=reason)
     return canonical_section(name, section)
 
 

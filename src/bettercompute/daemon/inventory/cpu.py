@@ -50,7 +50,7 @@ def collect(root: HostRoot) -> messages.CpuInventory:
     cpus_by_socket: dict[int, list[int]] = {}
     for number, (socket, _core) in locations.items():
         cpus_by_socket.setdefault(socket, []).append(number)
-    first_cpus = {members[0] for members in cpus_by_socket.values()}
+    first_cpus = {members[0] for members in cpus_by_socket.values()}  # one CPU describes its whole socket
     cpuinfo = _parse_cpuinfo(findings.lines("proc/cpuinfo", expected=True), first_cpus)
     section = messages.CpuInventory(
         architecture=findings.optional("proc/sys/kernel/arch") or root.calls.architecture,
@@ -60,9 +60,10 @@ def collect(root: HostRoot) -> messages.CpuInventory:
     )
     for socket, members in sorted(cpus_by_socket.items()):
         section.sockets.append(_socket(findings, socket, members, locations, cpuinfo))
-    section.cores = len(set(locations.values()))
+    threads_by_core = Counter(locations.values())
+    section.cores = len(threads_by_core)
     # On hybrid CPUs, only the fast cores may have two threads.
-    section.threads_per_core = max(Counter(locations.values()).values(), default=0)
+    section.threads_per_core = max(threads_by_core.values(), default=0)
     flags = cpuinfo.first.get("flags") or cpuinfo.first.get("Features", "")
     section.flags.extend(set(fields(flags)))
     section.virtualization = next((flag for flag in _VIRTUALIZATION_FLAGS if flag in section.flags), "")

@@ -23,8 +23,8 @@ _NVME_CONTROLLERS = "sys/class/nvme"
 SECTOR_BYTES = 512
 # `zd` to `ublkb` are ZFS and network volumes of guests. `mmcblk...` are the boot and key partitions of an eMMC.
 _IGNORED_DEVICES = re.compile(r"(?:loop|ram|zram|dm-|fd|zd|nbd|rbd|drbd|ublkb)\d+|mmcblk\d+(?:boot\d+|rpmb)")
-# An empty optical drive: the prefix of its name, and the size in sectors that it reports.
-_NO_MEDIUM = ("sr", 0x1FFFFF)
+# The size that an optical drive (`sr0`) reports while it is empty.
+_NO_MEDIUM_SECTORS = 0x1FFFFF
 # With native multipath, `nvme0n1` is a namespace of subsystem 0 and `nvme0c1n1` the path to it by controller 1.
 _NVME_NAMESPACE = re.compile(r"nvme(\d+)n(\d+)")
 _NVME_CONTROLLER = re.compile(r"nvme\d+")
@@ -62,7 +62,7 @@ def collect(root: HostRoot) -> messages.DisksInventory:
         if _IGNORED_DEVICES.fullmatch(name) or findings.number(f"{BLOCK}/{name}/hidden"):
             continue
         size_sectors = findings.number(f"{BLOCK}/{name}/size", largest=MAX_COUNT) or 0
-        is_empty_drive = (name.rstrip("0123456789"), size_sectors) == _NO_MEDIUM
+        is_empty_drive = name.rstrip("0123456789") == "sr" and size_sectors == _NO_MEDIUM_SECTORS
         if size_sectors > 0 and not is_empty_drive:
             disk = _disk(
                 findings, name, sysfs_path=_device_path(findings, name, names), size_bytes=size_sectors * SECTOR_BYTES
@@ -176,9 +176,11 @@ def _usb_serial(findings: Findings, sysfs_path: str) -> str:
 
     The slots of a card reader share that serial, so any LUN other than 0 is appended.
     """
-    place = _USB_DISK.search(sysfs_path)
-    serial = findings.optional(f"{sysfs_path[: place.start()]}/serial") if place else ""
-    return f"{serial}-{place['lun']}" if place and serial and place["lun"] != "0" else serial
+    if (match := _USB_DISK.search(sysfs_path)) is None:
+        return ""
+    usb_device = sysfs_path[: match.start()]
+    serial = findings.optional(f"{usb_device}/serial")
+    return f"{serial}-{match['lun']}" if serial and match["lun"] != "0" else serial
 
 
 def _transport(findings: Findings, name: str, sysfs_path: str) -> str:
@@ -231,8 +233,9 @@ def _mounts(findings: Findings) -> list[messages.Mount]:
             if key not in mounts or mount.path < mounts[key].path:
                 mounts[key] = mount
     if root is not None:
+        # Drop another mount of the root's file system, such as OSTree's /sysroot. On btrfs, only of its subvolume.
         key_of_root = (root.source, root.top if root.kind == "btrfs" else "/")
-        mounts.pop(key_of_root, None)  # another mount of the root's file system
+        mounts.pop(key_of_root, None)
         mounts["/", "/"] = root
     return [entry for mount in mounts.values() if (entry := _mount(findings, mount)) is not None]
 

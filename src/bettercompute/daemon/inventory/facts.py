@@ -169,16 +169,16 @@ def _parse_facts(content: bytes, name: str) -> Mapping[str, str]:
         text = text_files.decode(content)
         lines = [line.strip(kernel_text.BLANKS) for line in kernel_text.lines(text)]
         content_lines = [line for line in lines if line and not line.startswith("#")]
-        # JSON has no comments, but people write them above it.
+        # JSON has no comments, but people write them above it. Such a file gets JSON's error, not that of name=value.
         first = next((line for line in content_lines if not line.startswith("//")), "")
         if first.startswith("{"):
             return {key: _fact_value(value) for key, value in _json_object(text).items()}
     except ValueError as error:
         raise Unreadable(name, MALFORMED, str(error)[:MAX_REASON_CHARACTERS]) from None
     pairs = [line.partition("=") for line in content_lines]
-    broken = next((key for key, equals, _ in pairs if not equals), None)
-    if broken is not None:
-        raise Unreadable(name, MALFORMED, f"line {broken[:40]!r} is not of the form name=value")
+    for line, equals_sign, _ in pairs:
+        if not equals_sign:
+            raise Unreadable(name, MALFORMED, f"line {line[:40]!r} is not of the form name=value")
     return {key.strip(kernel_text.BLANKS): value.strip(kernel_text.BLANKS) for key, _, value in pairs}
 
 

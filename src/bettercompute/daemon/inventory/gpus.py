@@ -63,6 +63,17 @@ def collect(
             _fill_from_nvml(findings, section, nvml, while_open)
         except Unavailable:  # a call of NVML hangs
             return without_nvml(root)
+    _add_pci_gpus(findings, section)
+    for gpu in section.gpus:
+        node = findings.number(f"{PCI}/{gpu.pci_address}/numa_node")
+        if node is not None:
+            gpu.numa_node = node
+    section.unreadable.extend(findings.unreadable())
+    return section
+
+
+def _add_pci_gpus(findings: Findings, section: messages.GpusInventory) -> None:
+    """Add the GPUs on the PCI bus that NVML has not listed."""
     nvml_addresses = {gpu.pci_address for gpu in section.gpus}
     # NVML gives no address for a GPU that has fallen off the bus, but sysfs may still list it.
     without_address = [gpu for gpu in section.gpus if not gpu.pci_address]
@@ -73,12 +84,6 @@ def collect(
             without_address.pop(0).pci_address = gpu.pci_address  # NVML numbers GPUs in the order of their addresses
         else:
             section.gpus.append(gpu)
-    for gpu in section.gpus:
-        node = findings.number(f"{PCI}/{gpu.pci_address}/numa_node")
-        if node is not None:
-            gpu.numa_node = node
-    section.unreadable.extend(findings.unreadable())
-    return section
 
 
 def without_nvml(root: HostRoot) -> messages.GpusInventory:
@@ -101,7 +106,7 @@ def is_gpu(address: str, *, vendor: int, class_code: int, device: int = 0) -> bo
 
 
 def _pci_gpus(findings: Findings, *, ask_driver: bool = True) -> list[messages.Gpu]:
-    """Return the GPUs on the PCI bus."""
+    """Return the GPUs on the PCI bus. Without `ask_driver`, those that a GPU driver holds are marked as timed out."""
     found: list[messages.Gpu] = []
     device_ids: list[tuple[int, int]] = []
     for address in findings.entries(PCI, expected=False):

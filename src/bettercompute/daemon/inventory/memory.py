@@ -57,9 +57,8 @@ def _selected_option(text: str) -> str:
 
 def _cgroup_limit_bytes(findings: Findings) -> int:
     """Return the limit of the topmost visible cgroup. That is a container's limit; the host's root cgroup has none."""
-    text = findings.optional("sys/fs/cgroup/memory.max") or findings.optional(
-        "sys/fs/cgroup/memory/memory.limit_in_bytes"
-    )
+    cgroup_v2, cgroup_v1 = "sys/fs/cgroup/memory.max", "sys/fs/cgroup/memory/memory.limit_in_bytes"
+    text = findings.optional(cgroup_v2) or findings.optional(cgroup_v1)
     return int(text) if text.isdecimal() and int(text) < _NO_LIMIT_BYTES else 0
 
 

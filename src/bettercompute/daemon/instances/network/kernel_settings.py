@@ -37,6 +37,7 @@ _PROXY_NDP: Final = "ipv6/conf/all/proxy_ndp"
 # A tap must answer ARP for each address of the host. The kernel uses the greater of the tap's `arp_ignore` and the
 # global one. The value 4 acts like 0 (answer all), and overrides a global 1, 2 or 3.
 _ANSWER_ALL: Final = "4"
+_ACCEPT_RA_WHILE_FORWARDING: Final = "2"
 # Root can flush our rules, and routes or neighbours that the host learns from a guest meanwhile would stay after the
 # rules are back. So each device that a guest can send to has these settings.
 _HARDENING: Final = {
@@ -156,6 +157,7 @@ class KernelSettings:
         """Return the settings that differ from the host's own, in the order in which they must be made."""
         wanted: dict[str, str] = {}
         versions = {address.version for nic in cards for address in nic.addresses}
+        # IPv4 can forward from single interfaces. IPv6 has to forward on the whole host.
         if 4 in versions and _read(forwarding4("all")) == "0":
             wanted |= {forwarding4(name): "1" for name in uplinks[4]}
         if 6 in versions and ipv6_is_on():
@@ -163,7 +165,7 @@ class KernelSettings:
             has_public = any(address.version == 6 for nic in cards for address in nic.public_addresses)
             forwarding = [FORWARDING6, *map(_forwarding6, uplinks[6] if has_public else ())]
             if any(self._original(name) == "0" for name in forwarding):
-                wanted |= dict.fromkeys(self._accept_ra_in_effect(), "2")  # 2: also while forwarding
+                wanted |= dict.fromkeys(self._accept_ra_broken_by_forwarding(), _ACCEPT_RA_WHILE_FORWARDING)
             wanted |= dict.fromkeys(forwarding, "1")
         for version in {address.version for nic in cards for address in nic.public_addresses}:
             # By default the kernel delays its answers for others by up to 0.8 s, and a probe may miss them.
@@ -174,7 +176,7 @@ class KernelSettings:
             wanted[_PROXY_NDP] = "1"
         return {name: value for name, value in wanted.items() if self._original(name) not in (value, None)}
 
-    def _accept_ra_in_effect(self) -> Iterator[str]:
+    def _accept_ra_broken_by_forwarding(self) -> Iterator[str]:
         """Yield the `accept_ra` of each interface that takes router advertisements only while it does not forward.
 
         Turning forwarding on for any interface drops the routes that all of these have learned.
@@ -231,11 +233,12 @@ class KernelSettings:
                 self.forget()
 
     def forget(self) -> None:
-        """Note that nothing of ours is left."""
+        """Delete the file, so that `in_use` is false. Call it when no setting, rule or device of ours is left."""
         self._path.unlink(missing_ok=True)
         self._unwritten = False
 
     def _original(self, name: str) -> str | None:
+        """Return a setting's value from before our changes. None: the kernel has no such setting."""
         return self._load().get(name) or _read(name)
 
     def _load(self) -> dict[str, str]:
@@ -281,7 +284,7 @@ def _read(name: str) -> str | None:
 
 
 def _write(name: str, value: str) -> None:
-    # An interface may go at any moment, and the kernel may lack IPv6.
+    # Skip a setting that does not exist: an interface may go at any moment, and the kernel may lack IPv6.
     if _read(name) not in (value, None):
         with contextlib.suppress(FileNotFoundError):
             (_NET / name).write_text(value)

@@ -79,7 +79,23 @@ def _snat_for_floating(nic: Card) -> list[str]:
     return [*rules, "drop" if nic.is_translated_blocked else f"snat ip to {nic.translated}"]
 
 
+def _udp_source_map(nics: Sequence[Card]) -> Iterator[str]:
+    """Yield the map `udp_ports`, by which `_outbound` sends UDP from a guest's published port.
+
+    A peer, such as a game's master server, assumes that a datagram's source port is the port of the service.
+    """
+    published_by_own = {
+        f"{nic.address(4)} . {port.guest_port}": f"{port.address} . {port.port}"
+        for nic in nics
+        for port in nic.ports
+        if port.protocol == "udp"
+    }
+    elements = [f"{own} : {published}" for own, published in published_by_own.items()]
+    yield from named_set("udp_ports", "ipv4_addr . inet_service : ipv4_addr . inet_service", elements, word="map")
+
+
 def _snat(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
+    """Yield the chain `nat_guests`, which chooses each connection's source address, and the chains that it calls."""
     # A floating address is public, so packets from it need no NAT.
     rules = rules_for_addresses("saddr", [prefix for nic in nics for prefix in nic.floating_behind_nat], "accept")
     # Hairpin NAT. Without it, a guest that connects to its own published port would reply to itself directly,
@@ -91,16 +107,7 @@ def _snat(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
         for nic in translated:
             yield from chain(f"floating_{nic.tap}", _snat_for_floating(nic))
         rules.append("meta nfproto ipv4 iifname vmap @floating")
-    # Send UDP from the published port. A peer, such as a game's master server, assumes that a datagram's source port is
-    # the port of the service.
-    public = {
-        f"{nic.address(4)} . {port.guest_port}": f"{port.address} . {port.port}"
-        for nic in nics
-        for port in nic.ports
-        if port.protocol == "udp"
-    }
-    elements = [f"{own} : {published}" for own, published in public.items()]
-    yield from named_set("udp_ports", "ipv4_addr . inet_service : ipv4_addr . inet_service", elements, word="map")
+    yield from _udp_source_map(nics)
     neighbours = neighbour_set_names_by_tap(nics)
     behind_nat = [nic for nic in nics if nic.nat]
     yield from verdict_map("outbound", {nic.tap: f"goto outbound_{nic.tap}" for nic in behind_nat})
@@ -115,7 +122,7 @@ def _outbound(nic: Card, outlet: SnatMapping | None) -> Iterator[str]:
     if nic.public_ipv6:
         yield "meta nfproto ipv6 accept"
     # Give a guest with a null-routed address no NAT. The shared NAT address cannot be null-routed, so the guest
-    # could use it to evade the block.
+    # could use it to evade the block. Without rules from here, the caller's `drop` applies.
     if outlet is None or nic.carries_block:
         return
     if nic.is_private_only:
@@ -131,6 +138,7 @@ def _outbound(nic: Card, outlet: SnatMapping | None) -> Iterator[str]:
             # Exclude taps: there, masquerading would pick the address of any interface, even a management network's.
             yield f"{family} oifname != {TAPS} {_WITH_PORTS} masquerade to {port_range}"
             yield f"{family} oifname != {TAPS} masquerade"
+        # These rules get what was not masqueraded: all traffic of a dedicated NAT address, or else that to strangers.
         if address := outlet.addresses.get(version):
             bracketed = address if version == 4 else f"[{address}]"
             yield f"{family} {_WITH_PORTS} snat {HEADER[version]} to {bracketed}{port_range}"

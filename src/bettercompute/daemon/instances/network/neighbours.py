@@ -54,11 +54,11 @@ async def holder_of(
     The probe is repeated while `goes_on` returns true, and only the replies to the last probes count.
     """
     with _Prober(interface, address.version) as prober:
-        latest = deque[set[bytes]](maxlen=_PROBE_COUNT)
-        while len(latest) < _PROBE_COUNT or goes_on():
-            latest.append(await prober.probe([address]))
+        recent_replies = deque[set[bytes]](maxlen=_PROBE_COUNT)
+        while len(recent_replies) < _PROBE_COUNT or goes_on():
+            recent_replies.append(await prober.probe([address]))
         # `b""` stands for an IPv6 reply without a MAC address.
-        responders = set[bytes]().union(*latest) - {interface.mac_address, b""}
+        responders = set[bytes]().union(*recent_replies) - {interface.mac_address, b""}
         router_macs = set[bytes]()
         if responders and (same_version_routers := [router for router in routers if router.version == address.version]):
             router_macs = responders & await prober.probe_with_retries(same_version_routers)
@@ -77,7 +77,7 @@ async def _is_pinged_in_one_hop(address: Address, interface: Interface) -> bool:
     family, protocol, (request, reply), hop_limit = _PING[address.version]
     # The identifier, the sequence number and the payload.
     body = os.urandom(12)
-    checksum = -int.from_bytes(bytes([request, 0]) + body) % 0xFFFF  # for IPv6 the kernel replaces it
+    checksum = _checksum(int.from_bytes(bytes([request, 0]) + body))  # for IPv6 the kernel replaces it
     # An error, such as that of a firewall, and an empty queue both mean that there is no answer.
     with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, protocol) as sock:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.name.encode())
@@ -213,11 +213,16 @@ def _send_icmpv6(interface: Interface, message: bytes, *, target: Address, to: b
     own = [local.ip for local in interface.addresses if local.version == 6]
     source = min(own, key=lambda local: not local.is_link_local, default=IPv6Address(0))
     header = _IPV6.pack(6 << 4, len(message), socket.IPPROTO_ICMPV6, 255, source.packed, target.packed)
-    # The ones' complement sum of the 16-bit words equals the bytes, read as one integer, modulo 0xFFFF (RFC 1071).
+    # The checksum also covers a pseudo-header: both addresses, the length and the protocol.
     total = int.from_bytes(source.packed + target.packed + message) + len(message) + socket.IPPROTO_ICMPV6
-    packet = header + message[:2] + (-total % 0xFFFF).to_bytes(2) + message[4:]
+    packet = header + message[:2] + _checksum(total).to_bytes(2) + message[4:]
     with packet_socket() as sock:
         sock.sendto(packet, (interface.name, ETHERTYPE_IPV6, 0, 0, to))
+
+
+def _checksum(data: int) -> int:
+    """Return the checksum of RFC 1071 for bytes read as one integer, which modulo 0xFFFF is the sum of its words."""
+    return -data % 0xFFFF
 
 
 def _send_arp(

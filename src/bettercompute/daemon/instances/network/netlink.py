@@ -48,6 +48,8 @@ _NESTED: Final = 0x8000  # a flag in an attribute's type
 # The attributes of a conntrack entry.
 _ORIGINAL, _REPLY, _STATUS, _PROTOCOL_STATE, _SOURCE_NAT, _TIMEOUT, _ZONE, _LABELS = 1, 2, 3, 4, 6, 7, 18, 22
 _ADDRESSES, _PROTOCOL = 1, 2  # within `_ORIGINAL` and `_REPLY`
+_PROTOCOL_NUMBER, _SOURCE_PORT, _TARGET_PORT = 1, 2, 3  # within `_PROTOCOL`
+_NAT_IPV4_ADDRESS: Final = 1  # within `_SOURCE_NAT`
 _SEEN_REPLY, _ASSURED, _CONFIRMED = 2, 4, 8  # bits of `_STATUS`
 _TCP_INFO, _TCP_STATE = 1, 1
 _TCP_ESTABLISHED: Final = b"\3"
@@ -210,7 +212,7 @@ def _migrated_connection(
     before_nat = FlowEndpoint(translation.get(source.address, source.address), source.port)
     body = _connection(connection.protocol, before_nat, target, timeout_s=connection.timeout_ms // 1000)
     if before_nat != source:
-        body += _attribute(_SOURCE_NAT | _NESTED, _attribute(1, connection.source))
+        body += _attribute(_SOURCE_NAT | _NESTED, _attribute(_NAT_IPV4_ADDRESS, connection.source))
     body += _attribute(_STATUS, (_SEEN_REPLY | _ASSURED | _CONFIRMED).to_bytes(4))
     body += _attribute(_LABELS, (1 << ADMITTED_LABEL).to_bytes(16, sys.byteorder))
     if connection.protocol == socket.IPPROTO_TCP:
@@ -251,17 +253,17 @@ def _parse_tuple(data: bytes) -> tuple[str, FlowEndpoint, FlowEndpoint]:
     """Return the protocol, the source and the target of one direction of a connection."""
     parts = _attributes(data)
     source, target = _attributes(parts[_ADDRESSES]).values()
-    # In `numbers`, attribute 1 is the protocol, 2 the source port and 3 the destination port.
     numbers = _attributes(parts[_PROTOCOL])
-    protocol_number = numbers[1][0]
+    protocol_number = numbers[_PROTOCOL_NUMBER][0]
     protocol = _PROTOCOLS.get(protocol_number, str(protocol_number))
     source_port = target_port = 0
     if protocol in ("tcp", "udp"):
-        source_port, target_port = int.from_bytes(numbers[2]), int.from_bytes(numbers[3])
+        source_port, target_port = int.from_bytes(numbers[_SOURCE_PORT]), int.from_bytes(numbers[_TARGET_PORT])
     return protocol, FlowEndpoint(ip_address(source), source_port), FlowEndpoint(ip_address(target), target_port)
 
 
 def _family(version: int) -> bytes:
+    """Return the header with which the body of each conntrack message starts (`struct nfgenmsg`)."""
     return bytes([socket.AF_INET if version == 4 else socket.AF_INET6, 0, 0, 0])
 
 
@@ -299,22 +301,20 @@ def _candidate_connections(prefixes: Sequence[Prefix]) -> Iterator[tuple[Prefix,
 
 def _connection(protocol: int, source: tuple[Address, int], target: tuple[Address, int], *, timeout_s: int) -> bytes:
     """Return the body of the message that creates a conntrack entry. Each endpoint is an address and a port."""
-    # The source address has the attribute type 1 (IPv4) or 3 (IPv6), and the source port has 2. The target's types are
-    # one higher.
-    body = _family(source[0].version) + _attribute(_TIMEOUT, timeout_s.to_bytes(4))
-    source_address_type = 1 if source[0].version == 4 else 3
-    for direction, endpoints in ((_ORIGINAL, (source, target)), (_REPLY, (target, source))):
-        addresses = b"".join(
-            _attribute(source_address_type + side, end[0].packed) for side, end in enumerate(endpoints)
-        )
-        ports = b"".join(_attribute(2 + side, end[1].to_bytes(2)) for side, end in enumerate(endpoints))
-        protocol_attribute = _attribute(_PROTOCOL | _NESTED, _attribute(1, bytes([protocol])) + ports)
+    version = source[0].version
+    body = _family(version) + _attribute(_TIMEOUT, timeout_s.to_bytes(4))
+    source_type, target_type = (1, 2) if version == 4 else (3, 4)  # within `_ADDRESSES`
+    directions = {_ORIGINAL: (source, target), _REPLY: (target, source)}
+    for direction, ((sender, sender_port), (receiver, receiver_port)) in directions.items():
+        addresses = _attribute(source_type, sender.packed) + _attribute(target_type, receiver.packed)
+        ports = _attribute(_SOURCE_PORT, sender_port.to_bytes(2)) + _attribute(_TARGET_PORT, receiver_port.to_bytes(2))
+        protocol_attribute = _attribute(_PROTOCOL | _NESTED, _attribute(_PROTOCOL_NUMBER, bytes([protocol])) + ports)
         body += _attribute(direction | _NESTED, _attribute(_ADDRESSES | _NESTED, addresses) + protocol_attribute)
     return body
 
 
 def traces() -> socket.socket:
-    """Return a socket for `steps`."""
+    """Return a socket that receives nftables traces. Read them with `steps`."""
     return _subscribe(_NETFILTER, [_GROUP_TRACES])
 
 
@@ -325,7 +325,8 @@ def steps(traced: socket.socket) -> Iterator[Step]:
             message = traced.recv(_DATAGRAM_BYTES)[_MESSAGE.size :]
         except BlockingIOError:
             return
-        attributes = _attributes(message[4:])
+        attributes = _attributes(message[4:])  # after the header, whose first byte is the family
+        # A rule's verdict nests its code as attribute 1. A chain's policy is such a code itself.
         code = _attributes(attributes[_VERDICT])[1] if _VERDICT in attributes else attributes.get(_POLICY)
         verdict = None if code is None else code[-1]
         yield Step(
@@ -396,6 +397,7 @@ def _attribute(kind: int, value: bytes) -> bytes:
 
 
 def _dump(listing: socket.socket) -> Iterator[bytes]:
+    """Yield the body of each message in the reply to a `_DUMP` request. Messages are padded to four bytes."""
     while True:
         datagram, at = listing.recv(_DATAGRAM_BYTES), 0
         while at < len(datagram):

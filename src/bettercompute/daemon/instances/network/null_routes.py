@@ -4,7 +4,7 @@ A blackhole route drops what comes for an address, and the operator's BGP daemon
 guest sends from it. The host's own packets use a copy of the guest's routes in a separate table, so that
 tunnels, DHCP, the metadata service and the guest's ARP requests go on working. See docs/vms/null-routes.md.
 
-A *block* is the order to null-route one prefix. The code calls such a prefix a *lease*. A `Card` is a guest's NIC.
+A *block* is the order to null-route one prefix. A `Card` is a guest's NIC.
 """
 
 from __future__ import annotations
@@ -58,8 +58,8 @@ class NullRoutes:
         # This file tells a restarted daemon to look for null routes, even if the host has no instance.
         self._marker = folder / NULL_ROUTES
         # The blocks of the host itself, as opposed to those of its instances. None until the first `want`.
-        self._to_announce: dict[Prefix, messages.AddressBlock] | None = None
-        self._announced: dict[Prefix, messages.AddressBlock] = {}
+        self._host_blocks: dict[Prefix, messages.AddressBlock] | None = None
+        self._announced: dict[Prefix, messages.AddressBlock] = {}  # the host's blocks that have their blackhole routes
         # By allocation id: the prefixes that should be null-routed, and those that are.
         self._wanted: dict[str, frozenset[Prefix]] = {}
         self._in_place: dict[str, frozenset[Prefix]] = {}
@@ -68,13 +68,14 @@ class NullRoutes:
 
     def want(self, specs: Sequence[messages.InstanceSpec], host_blocks: Sequence[messages.AddressBlock]) -> bool:
         """Record the blocks of these specs and of the host. Return whether `enforce` has something to change."""
-        is_first_call = self._to_announce is None
-        announce_before, wanted_before = self._to_announce or {}, self._wanted
-        self._to_announce = {ip_network(block.prefix): block for block in host_blocks}
+        is_first_call = self._host_blocks is None
+        host_blocks_before = self._host_blocks or {}
+        wanted_before = self._wanted
+        self._host_blocks = {ip_network(block.prefix): block for block in host_blocks}
         may_have_leftovers = is_first_call and os.access(self._marker, os.F_OK)
         valid = (spec for spec in specs if spec.blocks and blocks.are_valid(spec))
         self._wanted = {spec.allocation_id: frozenset(blocks.enforced_blocks(spec)) for spec in valid}
-        return self._wanted != wanted_before or self._to_announce != announce_before or may_have_leftovers
+        return self._wanted != wanted_before or self._host_blocks != host_blocks_before or may_have_leftovers
 
     def announced(self) -> list[messages.AddressBlock]:
         """Return the host's own blocks that are null-routed."""
@@ -90,7 +91,7 @@ class NullRoutes:
 
     async def enforce(self) -> None:
         """Make the kernel null-route exactly the wanted addresses. A failure keeps no guest from starting."""
-        host_blocks = self._to_announce or {}
+        host_blocks = self._host_blocks or {}
         if not (self._wanted or host_blocks or self._may_have_any):
             return
         if host_blocks and not os.access(self._marker, os.F_OK):
@@ -98,23 +99,24 @@ class NullRoutes:
         routing = await self._read_routing()
         self._may_have_any = True
         requested = set(host_blocks).union(*self._wanted.values())
-        leases = {lease for lease in requested if not _would_cut_off(lease, routing)}
+        blocked = {prefix for prefix in requested if not _would_cut_off(prefix, routing)}
         # A guest's own IPv6 address has a more specific route than its prefix, so it needs its own blackhole.
-        blackholes = {prefix for lease in leases for prefix in (lease, ip_network(address_in(lease)))}
+        blackholes = {blackhole for prefix in blocked for blackhole in (prefix, ip_network(address_in(prefix)))}
         all_succeeded = await _try_all(blackhole_route_commands(blackholes, routing))
         for version in (4, 6) if kernel_settings.has_ipv6() else (4,):
-            leases_of_version = {lease for lease in leases if lease.version == version}
+            blocked_of_version = {prefix for prefix in blocked if prefix.version == version}
+            # The blackholes hide these guest routes, so the host's own packets need a copy in `_TABLE`.
             shadowed_routes = {
                 route
                 for blackhole in blackholes
                 if blackhole.version == version
                 for route in routing.installed.get(blackhole, ())
             }
-            commands = await _rule_and_table_commands(leases_of_version, shadowed_routes, version=version)
+            commands = await _rule_and_table_commands(blocked_of_version, shadowed_routes, version=version)
             all_succeeded &= await _try_all(commands, f"-{version}")
         present = blackholes if all_succeeded else (await self._read_routing()).blackholes
         self._record_present(present, host_blocks=host_blocks, all_succeeded=all_succeeded)
-        self._may_have_any = bool(leases) or not all_succeeded
+        self._may_have_any = bool(blocked) or not all_succeeded
 
     def _record_present(
         self, present: Collection[Prefix], *, host_blocks: dict[Prefix, messages.AddressBlock], all_succeeded: bool
@@ -140,27 +142,28 @@ class NullRoutes:
             self._marker.touch()
 
 
-def _would_cut_off(lease: Prefix, routing: Routing) -> bool:
+def _would_cut_off(prefix: Prefix, routing: Routing) -> bool:
     """Return whether a prefix contains the host's own address or its router's, as a mistaken range may."""
     others = (interface for name, interface in routing.interfaces.items() if not name.startswith(TAP_PREFIX))
     own_addresses = [own.ip for interface in others for own in interface.addresses]
-    return any(address in lease for address in (*routing.routers, *own_addresses))
+    return any(address in prefix for address in (*routing.routers, *own_addresses))
 
 
-async def _rule_and_table_commands(leases: Collection[Prefix], wanted_routes: set[Route], *, version: int) -> list[str]:
-    """Return the commands that leave routing rules for exactly `leases`, and exactly `wanted_routes` in our table."""
+async def _rule_and_table_commands(blocked: set[Prefix], wanted_routes: set[Route], *, version: int) -> list[str]:
+    """Return the commands that leave routing rules for exactly `blocked`, and exactly `wanted_routes` in our table."""
     commands = ("rule show", f"route show table all protocol {PROTOCOL}")
     answers = await run_ip(commands, f"-{version}", "-json", "-details", "-Numeric")
     listed_rules, listed_routes = map(json.loads, answers.split("\n")[:2])
     full_length = 32 if version == 4 else 128
+    our_rules = (rule for rule in listed_rules if (rule.get("protocol"), rule["priority"]) == (str(PROTOCOL), 1))
+    # Turn the listed rules back into the text that adds them, so that they compare with the wanted ones.
     present_rules = {
         _OWN_PACKETS_RULE
-        if "iif" in item
-        else f"from {ip_network((item['src'], item.get('srclen', full_length)))} blackhole"
-        for item in listed_rules
-        if (item.get("protocol"), item["priority"]) == (str(PROTOCOL), 1)
+        if "iif" in rule
+        else f"from {ip_network((rule['src'], rule.get('srclen', full_length)))} blackhole"
+        for rule in our_rules
     }
-    wanted_rules = {_OWN_PACKETS_RULE, *(f"from {lease} blackhole" for lease in leases)} if leases else set()
+    wanted_rules = {_OWN_PACKETS_RULE, *(f"from {prefix} blackhole" for prefix in blocked)} if blocked else set()
     present_routes = {parse_route(item) for item in listed_routes if item.get("table") == str(_TABLE)}
     return [
         *(f"rule delete {_RULE} {rule}" for rule in present_rules - wanted_rules),

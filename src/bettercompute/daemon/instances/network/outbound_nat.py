@@ -43,7 +43,7 @@ class OutboundNat:
         )
         # The configured addresses that the host cannot claim, each with the reason.
         self._refused: dict[Address, str] = {}
-        self.holder = _holder_of(())
+        self.holder = _dummy_nic(())
         """A dummy NIC with the addresses that the host answers for, so that they are handled like a guest's."""
 
     @property
@@ -69,13 +69,14 @@ class OutboundNat:
         """Decide which addresses the host holds, and give up all others. Return whether the routing has changed."""
         if not (self._configured or _DEVICE in routing.interfaces):
             return False
+        # An address that an interface of the host has needs no claim: the host answers for it anyway.
         own = {address.ip for interface in routing.interfaces.values() for address in interface.addresses}
         has_nat_guests = any(nic.nat for nic in cards)
         wanted = [address for address in self._configured if address not in own] if has_nat_guests else []
         refusals = await asyncio.gather(*(_refusal(address, routing) for address in wanted))
         self._refused = {address: why for address, why in zip(wanted, refusals, strict=True) if why}
         free = [address for address in wanted if address not in self._refused]
-        self.holder = replace(_holder_of(free), upstream_macs=self._mac_addresses)
+        self.holder = replace(_dummy_nic(free), upstream_macs=self._mac_addresses)
         stale = [
             prefix for prefix, tap in routing.routes.items() if tap == _DEVICE and prefix not in self.holder.prefixes
         ]
@@ -111,6 +112,7 @@ class OutboundNat:
         own = {version: _own_addresses(routing, version) for version in (4, 6)}
         own_texts = [str(address) for found in own.values() for address in found]
         now_ms = time.time_ns() // 1_000_000
+        # `follow` gives each sender a block, and ends the leases of the guests that are gone.
         await run_blocking(
             lambda: self._blocks.follow(senders, own_addresses=own_texts, published=published, now_ms=now_ms)
         )
@@ -123,18 +125,18 @@ class OutboundNat:
             if block.address:
                 addresses[4] = ip_address(block.address)
             ports = block.without(published)
-            if ports and addresses.get(4) not in self._refused:
+            if ports and addresses.get(4) not in self._refused:  # a guest without an outlet reaches nothing by NAT
                 outlets[nic.tap] = SnatMapping(ports=ports, addresses=addresses, is_masqueraded=not block.address)
         return outlets
 
 
-def _holder_of(addresses: Collection[Address]) -> Card:
+def _dummy_nic(addresses: Collection[Address]) -> Card:
     """Return a dummy NIC on the NAT device, with these addresses."""
     return replace(STAND_IN, tap=_DEVICE, addresses=tuple(addresses), prefixes=tuple(map(ip_network, addresses)))
 
 
 def _routes(holder: Card) -> list[Route]:
-    return [route for address in holder.addresses for route in routes_of(_holder_of([address]))]
+    return [route for address in holder.addresses for route in routes_of(_dummy_nic([address]))]
 
 
 async def _refusal(address: Address, routing: Routing) -> str:
@@ -143,7 +145,7 @@ async def _refusal(address: Address, routing: Routing) -> str:
         return ""
     try:
         # `imported` restricts the check to this address, without the other one of its /31.
-        await claims.check_addresses(replace(_holder_of([address]), imported=True), routing)
+        await claims.check_addresses(replace(_dummy_nic([address]), imported=True), routing)
     except claims.AddressInUse as refusal:
         return refusal.problem
     except InstanceFailed:
@@ -153,13 +155,13 @@ async def _refusal(address: Address, routing: Routing) -> str:
 
 def _own_addresses(routing: Routing, version: int) -> list[Address]:
     """Return the addresses that masquerading may use: the uplinks', or if they have none, other interfaces'."""
-    others = [name for name in routing.interfaces if not name.startswith(TAP_PREFIX)]
+    all_but_taps = [name for name in routing.interfaces if not name.startswith(TAP_PREFIX)]
     if not routing.uplinks[version]:
         return []
-    for names in (routing.uplinks[version], others):
+    for names in (routing.uplinks[version], all_but_taps):
         found = (
             address.ip for name in names for address in routing.interfaces[name].addresses if address.version == version
         )
         if usable := [address for address in found if not (address.is_loopback or address.is_link_local)]:
-            return list(dict.fromkeys(usable))[: MAX_NAT_HOST_ADDRESSES // 2]
+            return list(dict.fromkeys(usable))[: MAX_NAT_HOST_ADDRESSES // 2]  # half for each IP version
     return []

@@ -73,6 +73,7 @@ async def ways_of(card: Card, version: int, uplinks: Sequence[str]) -> list[Way]
         towards = await interface_towards(FAR[version], sender=card) or towards
     uplink = towards if towards in uplinks else uplinks[0]
     nat = card.is_behind_nat(version)
+    # Behind NAT a guest receives replies only, so the inward packet is one.
     return [
         Way(address=address, outwards=True, arrives_by=card.tap, is_behind_nat=nat),
         Way(address=address, outwards=False, arrives_by=uplink, as_reply=nat, is_behind_nat=nat),
@@ -90,7 +91,8 @@ async def choose_probe_paths(cards: Iterable[Card], routing: Routing, *, held: C
     for card in sorted(cards, key=lambda card: card.tap not in held):  # running guests first
         for address in card.addresses:
             nat = card.is_behind_nat(address.version)
-            if card.tap in held and routing.routes.get(ip_network(address)) == card.tap:
+            is_running_here = card.tap in held and routing.routes.get(ip_network(address)) == card.tap
+            if is_running_here:
                 senders.setdefault((address.version, nat), card)
             elif not any(version == address.version for version, _ in senders):
                 senders[address.version, nat] = replace(STAND_IN, nat=nat)
@@ -145,6 +147,7 @@ def _tap(name: str) -> Iterator[int]:
 
 
 async def _drops(tap: int, ways: Sequence[Way]) -> list[Drop]:
+    """Send a packet each way, and return those that did not get as far as a drop in our own tables."""
     drops = []
     for number, way in enumerate(ways):
         chain = await _send(tap, way, number)
@@ -189,17 +192,17 @@ async def _wire(ways: Sequence[Way]) -> None:
 async def _dropping_chain(traces: socket.socket) -> netlink.Step | None:
     """Return the first step in the base chain that has dropped the packet, or None if none has."""
     loop = asyncio.get_running_loop()
-    packet: bytes | None = None
+    packet_id: bytes | None = None
     chain_start: netlink.Step | None = None
     deadline = loop.time() + _WAIT_S
     # The last turn begins after the deadline, so a busy loop misses nothing that came in time.
     while True:
         is_last = loop.time() > deadline
         for step in netlink.steps(traces):
-            # The operator may be tracing other packets.
-            if packet is None and step.table == nftables.PROBE_TABLE:
-                packet = step.packet
-            if step.packet == packet:
+            # The operator may be tracing other packets. Ours is the first that shows up in the probe's table.
+            if packet_id is None and step.table == nftables.PROBE_TABLE:
+                packet_id = step.packet
+            if step.packet == packet_id:
                 # An accept ends a base chain, so the next step is the first of another one.
                 if step.accepted:
                     chain_start = None

@@ -176,8 +176,9 @@ async def read_routing(*, uplink: str | tuple[str, ...], ipv6: bool) -> Routing:
         defaults, own_routes, neighbours = map(json.loads, output.split("\n")[:3])
         hops = _next_hops(defaults)
         routers.update(ip_address(hop["gateway"]) for _, hop in hops if "gateway" in hop)
-        best = min((metric for metric, _ in hops), default=0)
-        default_exits[version] = {hop["dev"] for metric, hop in hops if metric == best}
+        best_metric = min((metric for metric, _ in hops), default=0)
+        default_exits[version] = {hop["dev"] for metric, hop in hops if metric == best_metric}
+        # Configured uplinks override what the default routes say.
         uplinks[version] = tuple(sorted((configured or default_exits[version]) & interfaces.keys()))
         entrances[version] = tuple(sorted((configured or {hop["dev"] for _, hop in hops}) & interfaces.keys()))
         for route in own_routes:
@@ -339,6 +340,7 @@ def wiring(card: Card, routing: Routing, *, metadata: Address | None) -> Iterato
 
 def _old_gateways(nic: Card, present: Collection[Address], proxied: Collection[Address]) -> Iterator[str]:
     """Yield the commands that make a tap answer for exactly the gateways that its imported guest had before."""
+    # For IPv4 the tap needs only `OLD_GATEWAY`, to which tap_rules.py rewrites the guest's ARP requests.
     has_ipv4 = nic.old_gateway(4) is not None
     if has_ipv4 != (OLD_GATEWAY in present):
         yield f"address {'replace' if has_ipv4 else 'delete'} {OLD_GATEWAY}/32 dev {nic.tap} scope host"
@@ -348,7 +350,8 @@ def _old_gateways(nic: Card, present: Collection[Address], proxied: Collection[A
     assigned = {address for address in present if address.version == 6 and address.is_link_local} - {_GATEWAY6.ip}
     yield from (f"address replace {address}/64 dev {nic.tap} nodad" for address in to_assign - assigned)
     yield from (f"address delete {address}/64 dev {nic.tap}" for address in assigned - to_assign)
-    yield from (tap_proxy_command(address, nic.tap) for address in ipv6_gateways.difference(to_assign, proxied))
+    to_proxy = ipv6_gateways.difference(to_assign, proxied)
+    yield from (tap_proxy_command(address, nic.tap) for address in to_proxy)
     # `is_neighbour` protects the entries that ndp_proxy.py adds on demand.
     stale = (address for address in proxied if address not in ipv6_gateways and not nic.is_neighbour(address))
     yield from (proxy_command("delete", address, nic.tap) for address in stale)
@@ -364,6 +367,7 @@ def routes_of(card: Card) -> Iterator[Route]:
     for address, lease in leases:
         own = card.address(lease.version)
         metric = _METRIC_CONTESTED if lease in card.contested else _METRIC_ORDINARY
+        # For IPv4 the two are the same /32. All but the guest's own address is routed via that address.
         for prefix in dict.fromkeys((_parse_network(address), lease)):
             via = None if prefix == _parse_network(own) else own
             yield Route(prefix=prefix, tap=card.tap, metric=metric, via=via, onlink=via is not None)

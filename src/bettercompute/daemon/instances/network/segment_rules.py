@@ -123,9 +123,10 @@ def reload_script_keeping_flows(rules: Ruleset, wiring: Wiring, present: Sequenc
     filters = {tap: port.filter for tap, port in wiring.ports.items() if port.filter}
     kept = {name for tap, nic in filters.items() for name in private_filter.flow_sets(tap, nic)}
     kept.add(private_filter.LIMITED)  # the set of the taps that recently failed to record a flow
-    # In this order, because maps refer to chains.
-    kinds = ("map", "set", "chain")
-    stale = [(kind, name) for kind in kinds for its_kind, name in present if its_kind == kind and name not in kept]
+    deletion_order = ("map", "set", "chain")  # maps refer to chains
+    unwanted = [(kind, name) for kind, name in present if name not in kept]
+    stale = [(kind, name) for next_kind in deletion_order for kind, name in unwanted if kind == next_kind]
+    # Where the script would delete the whole table, empty its chains and delete all but the kept sets instead.
     emptying = [f"flush table bridge {TABLE}", *(f"delete {kind} bridge {TABLE} {name}" for kind, name in stale)]
     return rules.script.replace(f"delete table bridge {TABLE}", "\n".join(emptying))
 
@@ -160,8 +161,8 @@ def _members(wiring: Wiring, number: int) -> Iterable[str]:
     yield f"  set remote_{number} {{ type ether_addr; flags dynamic, timeout; timeout {_AGEING}; }}"
     yield from nftables.chain(f"from_{vxlan_name(number)}", [f"update @remote_{number} {{ ether saddr }}"])
     # The bridge does not know a guest of this host that is stopped, and floods the frames to it.
-    stopped = f"ether daddr @local_{number} ether daddr != @remote_{number} {_FLOOD_LIMIT}"
-    yield from nftables.chain(f"to_{vxlan_name(number)}", [stopped])
+    limit_floods_to_stopped = f"ether daddr @local_{number} ether daddr != @remote_{number} {_FLOOD_LIMIT}"
+    yield from nftables.chain(f"to_{vxlan_name(number)}", [limit_floods_to_stopped])
 
 
 def _floods(number: int) -> list[str]:
@@ -175,8 +176,7 @@ def _floods(number: int) -> list[str]:
 
 
 def _on_bridges(wiring: Wiring) -> Iterable[str]:
-    """Yield the bridge table: each port's checks and limits, and the rules that keep the host itself out."""
-    taps, tunnels = f'"{private_cards.TAP_PREFIX}*"', f'"{VXLAN_PREFIX}*"'
+    """Yield the bridge table: each network's sets, each port's checks and limits, and the chains that call them."""
     for number in wiring.peers:
         yield from _members(wiring, number)
     filters = [port.filter for port in wiring.ports.values() if port.filter]
@@ -192,10 +192,16 @@ def _on_bridges(wiring: Wiring) -> Iterable[str]:
             sent, received = [f"jump filter_from_{tap}", *limit], [f"jump filter_to_{tap}", *limit]
         yield from nftables.chain(f"from_{tap}", [f"ether saddr != {port.mac_address} drop", *floods, *sent, "accept"])
         yield from nftables.chain(f"to_{tap}", received)
+    yield from _base_chains(wiring)
+
+
+def _base_chains(wiring: Wiring) -> Iterable[str]:
+    """Yield the hooked chains, which hand each frame to the chains of its ports, and keep the host itself out."""
+    taps, tunnels = f'"{private_cards.TAP_PREFIX}*"', f'"{VXLAN_PREFIX}*"'
     ports = [*wiring.ports, *map(vxlan_name, wiring.peers)]
     for way in ("from", "to"):
         yield from nftables.verdict_map(f"{way}_ports", {name: f"jump {way}_{name}" for name in ports})
-    # Ranges overlap, so br_netfilter must neither track these packets nor translate their addresses.
+    # Two networks may use the same IP range, so br_netfilter must neither track nor translate these packets.
     entering = [f"iifname {tunnels} notrack", f"iifname {taps} notrack", "iifname vmap @from_ports"]
     yield from nftables.chain(
         "entering", [*entering, f"iifname {taps} drop"], hook="filter hook prerouting priority -300"

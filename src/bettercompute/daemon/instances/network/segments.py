@@ -98,10 +98,12 @@ class HostSegments:
 
     async def apply(self, entries: Sequence[messages.InstanceSpec], section: messages.InstancesSection) -> None:
         """Give each private NIC its tap, and connect those that the section admits."""
+        # If the host's owner forbids private networks, an empty section admits no NIC.
         is_denied = self._denial(powers.INSTANCES_PRIVATE_NETWORKS)
         wiring = segment_rules.wiring_of(entries, messages.InstancesSection() if is_denied else section)
         async with self._lock:
             # A daemon that has lost its spec does not know which NICs are admitted, and leaves the devices as they are.
+            # The sign of that: the section lists no instance, although all the NICs have their taps already.
             lacks_spec = bool(wiring.ports) and not section.instances and wiring.ports.keys() <= _device_names()
             if lacks_spec:
                 await _isolate(await _read_devices())
@@ -196,6 +198,7 @@ class HostSegments:
         return list({peer.node_id: peer for peers in self._wiring.peers.values() for peer in peers}.values())
 
     async def _repair(self) -> None:
+        """Make the kernel's rules and devices match `_wiring`. The caller holds the lock."""
         wiring = self._wiring
         if wiring.ports:
             await self._load_rules()
@@ -207,6 +210,13 @@ class HostSegments:
         # Make the bridges and taps first. A guest needs only those to start, and setting up the link may fail.
         await _add(_local_devices(wiring), found)
         await run_ip(_local_wiring(wiring, found))
+        await self._repair_tunnels(linked, found)
+        if not wiring.ports:
+            await run_program("nft", "-f", "-", stdin=segment_rules.REMOVAL.encode())
+
+    async def _repair_tunnels(self, linked: Mapping[int, Sequence[messages.PrivatePeer]], found: _Devices) -> None:
+        """Set up the link, and a VXLAN device for each network in `linked`, which are those with other hosts."""
+        wiring = self._wiring
         links = [peer.link for peer in self._peers()] if linked else None
         own = self._address = await self._link.keep(links, mtu=max(map(wiring.mtu, linked), default=MTU))
         for name in found.keys() & map(vxlan_name, linked):
@@ -221,8 +231,6 @@ class HostSegments:
         )
         for number, peers in linked.items():
             await _flood_to(vxlan_name(number), {str(address_of(peer.link.public_key)) for peer in peers})
-        if not wiring.ports:
-            await run_program("nft", "-f", "-", stdin=segment_rules.REMOVAL.encode())
 
     async def _load_rules(self) -> None:
         rules = segment_rules.ruleset(self._wiring)

@@ -36,7 +36,7 @@ _DHCP_LIMIT: Final = "limit rate over 2/second burst 20 packets"
 def inet_table(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
     """Yield the sets and chains for IPv4 and IPv6."""
     # Leave out imported guests. For them, the other address of the /31 is another machine, which must get their pings.
-    yield from _gateways([nic for nic in cards if not nic.imported])
+    yield from _gateways_set([nic for nic in cards if not nic.imported])
     yield from _sources(cards, around)
     yield from _untracked(around)
     yield from _input(cards, around)
@@ -47,19 +47,8 @@ def inet_table(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
 def arp_table(cards: Sequence[Card]) -> Iterator[str]:
     """Yield the sets and chains that answer for gateways, and keep made-up senders out of the neighbour table."""
     yield from named_set("sources4", "ifname . ipv4_addr", [source for source, _ in _sources_of(cards, 4)])
-    yield from _gateways(cards)
-    taps_by_old_gateway: dict[Address, list[str]] = {}
-    for nic in cards:
-        if (gateway := nic.old_gateway(4)) is not None:
-            taps_by_old_gateway.setdefault(gateway.ip, []).append(nic.tap)
-    requests, replies = list[str](), list[str]()
-    for address, taps in taps_by_old_gateway.items():
-        requests += rules_for_interfaces(
-            "iifname", taps, f"arp operation request arp daddr ip {address} arp daddr ip set {OLD_GATEWAY} accept"
-        )
-        replies += rules_for_interfaces(
-            "oifname", taps, f"arp operation reply arp saddr ip {OLD_GATEWAY} arp saddr ip set {address} accept"
-        )
+    yield from _gateways_set(cards)
+    requests, replies = _old_gateway_rules(cards)
     yield from chain(
         "sources",
         [
@@ -86,6 +75,23 @@ def arp_table(cards: Sequence[Card]) -> Iterator[str]:
     )
 
 
+def _old_gateway_rules(nics: Sequence[Card]) -> tuple[list[str], list[str]]:
+    """Return the rules that rewrite ARP requests for an old gateway, and those that rewrite the replies back."""
+    taps_by_old_gateway: dict[Address, list[str]] = {}
+    for nic in nics:
+        if (gateway := nic.old_gateway(4)) is not None:
+            taps_by_old_gateway.setdefault(gateway.ip, []).append(nic.tap)
+    requests, replies = list[str](), list[str]()
+    for address, taps in taps_by_old_gateway.items():
+        requests += rules_for_interfaces(
+            "iifname", taps, f"arp operation request arp daddr ip {address} arp daddr ip set {OLD_GATEWAY} accept"
+        )
+        replies += rules_for_interfaces(
+            "oifname", taps, f"arp operation reply arp saddr ip {OLD_GATEWAY} arp saddr ip set {address} accept"
+        )
+    return requests, replies
+
+
 def _requests_from_gateways(nics: Sequence[Card]) -> Iterator[str]:
     """Yield the map and chains that give the host's ARP requests the guest's gateway as their sender.
 
@@ -107,7 +113,7 @@ def _requests_from_gateways(nics: Sequence[Card]) -> Iterator[str]:
     yield from verdict_map("ask", verdicts)
 
 
-def _gateways(nics: Sequence[Card]) -> Iterator[str]:
+def _gateways_set(nics: Sequence[Card]) -> Iterator[str]:
     pairs = [f"{address} . {gateway}" for address, gateway in _gateway_pairs(nics)]
     return named_set("gateways", "ipv4_addr . ipv4_addr", pairs)
 
@@ -143,6 +149,7 @@ def _sources(nics: Sequence[Card], around: Surroundings) -> Iterator[str]:
     yield from chain(
         "sources",
         [
+            # The placeholder becomes a comment with the hash of the rules, which shows that they are loaded.
             f"iifname {TAPS} goto tap_sources {HASH_PLACEHOLDER}",
             "ip daddr @untracked4 notrack accept",
             "ip6 daddr @untracked6 notrack",
@@ -210,7 +217,7 @@ def _dhcp(nics: Sequence[Card]) -> Iterator[str]:
         return
     yield from verdict_map("dhcp", {nic.tap: f"goto dhcp_{nic.tap}" for nic in leased})
     for nic in leased:
-        yield from chain(f"dhcp_{nic.tap}", [f"{_DHCP_LIMIT} drop", _own_request(nic), "drop"])
+        yield from chain(f"dhcp_{nic.tap}", [f"{_DHCP_LIMIT} drop", _accept_own_dhcp_request(nic), "drop"])
 
 
 def _output(nics: Sequence[Card]) -> Iterator[str]:
@@ -228,7 +235,7 @@ def _output(nics: Sequence[Card]) -> Iterator[str]:
     )
 
 
-def _own_request(nic: Card) -> str:
+def _accept_own_dhcp_request(nic: Card) -> str:
     """Return the rule that accepts only DHCP requests that name the guest itself.
 
     dnsmasq answers whichever client or relay a request names in `ciaddr`, `giaddr` and `chaddr`.

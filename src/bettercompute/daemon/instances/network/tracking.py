@@ -53,7 +53,7 @@ class Tracking:
         # guest.
         self._untracked: set[tuple[str, Prefix]] = set()
         self._tracked: set[tuple[str, Prefix]] = set()
-        self._picked_up_until: dict[tuple[str, Prefix], float] = {}
+        self._picked_up_until: dict[tuple[str, Prefix], float] = {}  # see `_PICK_UP_S`
         self._translations: dict[Address, Address] = {}
         self._null_routed_taps: set[str] = set()
         self._outlets: Mapping[str, SnatMapping] = {}
@@ -64,7 +64,8 @@ class Tracking:
         tracked = {(nic.tap, prefix) for nic in cards for prefix in nic.all_prefixes} - untracked
         # The conntrack entries of newly untracked addresses would go stale, and make their connections invalid when
         # the guest gets rules again.
-        self.is_sweep_due |= bool(untracked & self._tracked)
+        newly_untracked = untracked & self._tracked
+        self.is_sweep_due |= bool(newly_untracked)
         translations = _translations(cards)
         self.is_sweep_due |= translations != self._translations
         # A guest with a null-routed address (`carries_block`) loses NAT, so its connections must be deleted.
@@ -81,6 +82,7 @@ class Tracking:
     def _pick_up_deadlines(self, tracked: set[tuple[str, Prefix]], routing: Routing) -> dict[tuple[str, Prefix], float]:
         """Return until when each running guest's lately untracked prefixes have their open connections picked up."""
         now = time.monotonic()
+        # `_untracked` is still that of the previous plan. Those of its prefixes that are tracked now start their time.
         until = self._picked_up_until | dict.fromkeys(self._untracked, now + _PICK_UP_S)
         running = {(tap, prefix) for tap, prefix in tracked if tap in routing.interfaces}
         return {key: end for key, end in until.items() if key in running and now < end}
@@ -248,8 +250,10 @@ class _Judge:
         is_neighbour = source is not None and are_neighbours(self._guests[source], receiver)
         if receiver.ssh_host_only and (flow.protocol, port) == _SSH:
             return False
+        # Strangers reach an address behind NAT only through a published port or a floating address.
         if not (is_public or is_dnat or is_neighbour):
             return False
+        # A public address without inbound rules is open. ICMP to it is not judged here.
         if is_public and (not receiver.ingress or flow.protocol == "icmp"):
             return True
         peer, sender = flow.source.address, self._guest_behind_nat(source)
@@ -284,6 +288,7 @@ def _first_bits(address: Address, length: int) -> tuple[int, int]:
 
 
 def _rules_allow(rules: Sequence[Rule], *, peer: Address, protocol: str, port: int) -> bool:
+    """Return the verdict of the first rule that matches. Without one, the connection is refused."""
     for rule in rules:
         if rule.icmp and rule.allow:
             continue  # `Flow` has no ICMP type. If the entry is deleted, the real rules judge its next packet.

@@ -79,8 +79,8 @@ class UpstreamMacs:
         self.problem = ""
         if not self.indexes:
             return
-        # Both chains of each uplink have the mark.
-        if (await _list_table()).count(self._ruleset.mark) != 2 * len(self.indexes):
+        marks_found = (await _list_table()).count(self._ruleset.mark)
+        if marks_found != 2 * len(self.indexes):  # both chains of each uplink have the mark
             await run_program("nft", "-f", "-", stdin=self._ruleset.script.encode())
         try:
             await _change_filters("replace", _filters(self._bindings or {}))
@@ -95,9 +95,9 @@ def _bindings_of(running: Collection[Card], routing: Routing, *, before: _Bindin
     """Return what is to be bound. An address stays bound for as long as the host could still send from it."""
     nics = {address: nic for nic in running for address in nic.public_addresses}
     proxy_arp_addresses = {address for address, _ in routing.proxies}
-    candidates = {}
+    candidates = {}  # None: the address uses the uplink's MAC address
     for (address, uplink), mac_address in before.items():
-        if address in nics:
+        if address in nics:  # it stays bound on this uplink, even if it belongs on another one by now
             candidates[address, uplink] = nics[address].upstream_mac(address)
         elif address in proxy_arp_addresses or ip_network(address) in routing.routes:
             # No running guest has the address, but the host still answers for it or routes it.
@@ -126,6 +126,7 @@ def _rules_by_uplink(bindings: _Bindings, running: Collection[Card], routing: Ro
     ipv4_uplinks = routing.uplinks[4]
     for name in sorted({*ipv4_uplinks, *(name for _, name in bindings)}):
         bound = {address: mac_address for (address, uplink), mac_address in bindings.items() if uplink == name}
+        # The addresses that belong on other uplinks. They must not leave by this one with its own MAC address.
         foreign = {
             address: mac_address
             for nic in running
