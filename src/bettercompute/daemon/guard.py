@@ -31,7 +31,7 @@ FILES_FOLDER: Final = "files"
 
 _FAILED_STARTS_FILE: Final = "failed-starts"
 _FAILED_STARTS_MAX: Final = 3
-_STARTED_AFTER_S: Final = 600
+_START_WINDOW_S: Final = 600
 # systemd stops a service that is not ready after 90 s.
 _HUNG_AFTER_S: Final = 80
 # JSON from the launcher. `pid` is the process that it is meant for, and `command` the launcher's command line.
@@ -73,8 +73,8 @@ def _main(home: Path, arguments: list[str]) -> NoReturn:
         executable = _executable_in(home.parent / previous)
         program = [executable, *arguments] if previous else launcher
         launch |= {"release": previous, "failed_release": home.name}
-    # Only `bcd node` and `bcd site` run as daemons. Any other command runs without supervision.
-    if arguments[:1] not in (["node"], ["site"]) or {"-h", "--help"} & set(arguments):
+    runs_daemon = arguments[:1] in (["node"], ["site"]) and not {"-h", "--help"} & set(arguments)
+    if not runs_daemon:  # any other command runs without supervision
         os.execve(program[0], program, {**os.environ, _HANDOVER_VARIABLE: json.dumps(launch)})  # noqa: S606
     if falls_back:
         sys.stderr.write(f"release {home.name} failed to start {failed_starts} times: running the previous version\n")
@@ -84,22 +84,24 @@ def _main(home: Path, arguments: list[str]) -> NoReturn:
     started_s = time.monotonic()
     run = _supervise(home, program, launch, resets_failed_starts=not falls_back)
     ran_s = time.monotonic() - started_s
-    # If the daemon has exited to switch releases, the launcher starts the new one.
+    # If the daemon has exited to switch releases, the launcher starts the new one. A reload (SIGHUP) must not kill it.
     if not run.stopped and _read_switch(home).get("release") != switch.get("release"):
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
         os.execve(launcher[0], launcher, {k: v for k, v in os.environ.items() if k != _HANDOVER_VARIABLE})  # noqa: S606
     failed = _start_failed(run, ran_s=ran_s)
-    on_trial = _on_trial(home)  # during a trial, the launcher counts the failed starts
+    on_trial = _on_trial(home)
     if falls_back:
         if failed:
             # Neither version starts, so the host is at fault. Once it is repaired, the release must run again.
             _store_failed_starts(home, 0)
-    elif not on_trial:
+    elif not on_trial:  # during a trial, the launcher counts the failed starts
         if failed:
             _store_failed_starts(home, failed_starts + 1)
         elif run.connected:
             _store_failed_starts(home, 0)
-    _exit_like_daemon(run.code, must_restart=not run.stopped and not falls_back and (on_trial or failed))
+    # Only further starts lead to a rollback, so systemd must restart a doubtful release whatever its exit code.
+    may_need_rollback = not falls_back and (on_trial or failed)
+    _exit_like_daemon(run.code, must_restart=may_need_rollback and not run.stopped)
 
 
 def _executable_in(release: Path) -> str:
@@ -111,7 +113,7 @@ def _executable_in(release: Path) -> str:
 def _start_failed(run: _Run, *, ran_s: float) -> bool:
     """Return whether the daemon ended soon and without a session, either by itself or because it hung."""
     hung = "NOTIFY_SOCKET" in os.environ and not run.ready and ran_s >= _HUNG_AFTER_S
-    return not run.connected and ran_s < _STARTED_AFTER_S and (hung or not run.stopped)
+    return not run.connected and ran_s < _START_WINDOW_S and (hung or not run.stopped)
 
 
 def _exit_like_daemon(code: int, *, must_restart: bool) -> NoReturn:
@@ -132,7 +134,7 @@ def _supervise(home: Path, program: list[str], launch: dict[str, Any], *, resets
     notifications.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
     notifications.bind(f"\0bcd-guard-{os.urandom(8).hex()}")
     notifications.setblocking(False)
-    signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+    signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)  # signals wait until the handlers below are installed
     child = _spawn(program, launch, notify_socket="@" + notifications.getsockname()[1:].decode())
     signals, wakeup = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     signal.set_wakeup_fd(wakeup)
@@ -214,6 +216,7 @@ def _on_trial(home: Path) -> bool:
 
 
 def _failed_starts(home: Path) -> int:
+    """Return the stored count, which is the file's size."""
     try:
         return (home / _FAILED_STARTS_FILE).stat().st_size
     except OSError:

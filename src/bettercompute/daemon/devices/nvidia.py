@@ -1,7 +1,6 @@
 """The GPUs of this machine, through NVML and nvidia-smi.
 
-A part is a MIG device: one partition of a GPU. Its `parent_id` is that GPU's PCI address, and a whole GPU has none. A
-GPU with MIG enabled is called divided.
+A part is a MIG device: one partition of a GPU. Its `parent_id` is that GPU's PCI address, and a whole GPU has none.
 """
 
 from __future__ import annotations
@@ -104,7 +103,7 @@ class NvidiaGpus:
         return await self._in_thread(self._look)
 
     async def use_of(self, device: messages.HostDevice) -> Use | None:
-        """Return the processes that use a device."""
+        """Return the processes that use a device. None: NVIDIA's driver does not have it, or the part is gone."""
         return await self._in_thread(partial(self._use_of, device))
 
     async def signal(self, processes: Sequence[Process], *, force: bool) -> None:
@@ -126,9 +125,9 @@ class NvidiaGpus:
         if done is None:  # nvidia-smi timed out
             raise DriverHangs("the reset")
         fix = "if NVLink ties it to other GPUs, or its model has no reset, set `[devices] reset = false`"
-        found = (await self.openers(devices)).values()
+        openers = (await self.openers(devices)).values()
         # A companion is one of the driver's own daemons, which release a GPU for its reset.
-        if pids := {process.pid for processes in found for process in processes if not is_companion(process)}:
+        if pids := {process.pid for processes in openers for process in processes if not is_companion(process)}:
             fix = f"pid {describe_processes(pids)} has it open: end it, or name its unit in `[devices] stop_for_reset`"
         elif await self._in_thread(lambda: holds_drm(self._root())):
             fix = DRM_CURE
@@ -171,7 +170,8 @@ class NvidiaGpus:
         devices = [gpu for gpu in devices_of(inventory) if gpu.parent_id or gpus.is_sellable(root, gpu.device_id)]
         for device in devices:
             if not device.parent_id:
-                if not device.uuid:  # AMD's driver reports the name of the board, which differs by its maker
+                # Only NVML gives a UUID. AMD's driver names the board, which differs by maker, so prefer our own name.
+                if not device.uuid:
                     device.model = gpus.known_name(Findings(root), device.device_id) or device.model
                 device.nvlink_group = nvlink_groups.get(device.device_id, "")
                 device.iommu_group, problem = passthrough.isolation_of(root, device.device_id)
@@ -184,7 +184,7 @@ class NvidiaGpus:
             with open_nvml(root.calls.nvml) as nvml:
                 # A search by UUID would also touch the other GPUs, of which one may hang.
                 handle = nvml.nvmlDeviceGetHandleByPciBusId(address)
-                has_mig = _is_divided(nvml, handle)
+                has_mig = _has_mig_enabled(nvml, handle)
                 if device.parent_id:
                     # The GPU's own handle would list the processes of all its parts.
                     handle = readings.mig_handles_of(nvml, handle).get(device.device_id) if has_mig else None
@@ -194,14 +194,13 @@ class NvidiaGpus:
         except NeedsReset as failure:
             raise ResetRequired(failure.message) from None
         except HandlerFailed as failure:
-            if root.link_name(f"{PCI}/{address}/driver") != "nvidia":
+            if root.link_name(f"{PCI}/{address}/driver") != "nvidia":  # for example, vfio-pci has it for a VM
                 return None
             raise DeviceFailed(failure.message) from None
         if _COMPUTE_PROCESSES in listed.missing:
             raise DeviceFailed("NVML cannot list its processes: upgrade NVIDIA's driver")
-        return Use(
-            processes=tuple(map(_process, sorted(listed.memory_bytes))), divided=has_mig and not device.parent_id
-        )
+        pids = sorted(listed.memory_bytes.keys())
+        return Use(processes=tuple(map(_process, pids)), divided=has_mig and not device.parent_id)
 
     def _openers(self, devices: Sequence[messages.HostDevice]) -> dict[str, list[Process]]:
         root = self._root()
@@ -249,8 +248,8 @@ class NvidiaGpus:
                 os.kill(process.pid, number)
 
 
-def _is_divided(nvml: Any, handle: Any) -> bool:
-    modes = readings.if_supported(nvml, nvml.nvmlDeviceGetMigMode, handle)
+def _has_mig_enabled(nvml: Any, handle: Any) -> bool:
+    modes = readings.if_supported(nvml, nvml.nvmlDeviceGetMigMode, handle)  # (current, pending)
     return modes is not None and bool(modes[0] == nvml.NVML_DEVICE_MIG_ENABLE)
 
 
@@ -276,6 +275,7 @@ def _mig_access_files(files: Findings, nvml: Any, part: Any, minor: int) -> list
     minors = dict(re.findall(r"(\S+) ([0-9]+)", files.optional("proc/driver/nvidia-caps/mig-minors")))
     if part is None or major is None or not minors:
         return ["char-nvidia-caps"]
+    # A part is a compute instance (ci) within a GPU instance (gi), and each of the two has an access file.
     instance = f"gpu{minor}/gi{nvml.nvmlDeviceGetGpuInstanceId(part)}"
     capability_paths = (f"{instance}/access", f"{instance}/ci{nvml.nvmlDeviceGetComputeInstanceId(part)}/access")
     return [f"/dev/char/{major[1]}:{minors[name]}" for name in capability_paths if name in minors]

@@ -77,11 +77,11 @@ class DevicesPart:
         `guests` returns the allocations of the instances that are not deleted, or None if they are not known.
         `guests_up` returns the allocations of the VMs that may be running, each with whether it is starting.
         """
-        self._entries = entries
+        self._section = entries
         self._refusal = refusal
         self._report_soon = report_soon
         self._conditions = conditions
-        self._guests = guests
+        self._instance_allocations = guests
         self._offer_changed = offer_changed
         self._settings = DevicesSettings()
         self._report_due, self._tidy_due = asyncio.Event(), asyncio.Event()
@@ -109,9 +109,9 @@ class DevicesPart:
             guests_up=guests_up,
             now_ms=now_ms,
         )
-        # `must_rest`: a service that keeps GPUs open must stay stopped for a VM. `must_wait`: a GPU's persistence mode
-        # cannot be restored yet.
+        # A monitor such as DCGM keeps GPUs open, so it stays stopped while a VM needs that.
         host.cleaner.monitors.must_rest = partial(lending.must_rest, host)
+        # Persistence mode is restored only once the driver can reach the GPU again.
         host.cleaner.persistence.must_wait = self._is_unreachable
         self._watch = Watch(host, boot_id=boot_id, cleared=lambda: self._cleared)
         self._cleared: list[messages.ClearedFault] = []
@@ -127,8 +127,8 @@ class DevicesPart:
         self._settings = config.devices
         await self._measure_host()
         self._main_task = self._main_task or asyncio.create_task(self._run(), name="devices")
-        self._host.cleaner.forget_refusals()
-        self._host.wake()
+        self._host.cleaner.forget_refusals()  # the new settings may allow a reset that the driver has refused
+        self._host.wake()  # failed allocations retry now
         self._watch.look_soon()
         self.spec_changed()
 
@@ -147,19 +147,18 @@ class DevicesPart:
         if not self._ready.is_set():
             return
         refused = self._refusal() is not None
-        # `is_obeyed`: the assignment has a timestamp and a valid id.
-        entries = [] if refused else list(filter(rules.is_obeyed, self._entries().assignments))
-        entries.sort(key=lambda entry: entry.changed_at_ms)
-        versions = {entry.allocation_id: entry.changed_at_ms for entry in entries}
+        well_formed = [] if refused else list(filter(rules.is_obeyed, self._section().assignments))
+        well_formed.sort(key=lambda assignment: assignment.changed_at_ms)
+        versions = {assignment.allocation_id: assignment.changed_at_ms for assignment in well_formed}
         if (versions, refused) != (self._spec_versions, self._refused):
             self._spec_versions, self._refused = versions, refused
             self._report_due.set()
-        for entry in entries:
-            allocation = self._get_or_add_allocation(entry.allocation_id, guest=False)
-            if not allocation.record.guest and entry.changed_at_ms > allocation.entry.changed_at_ms:
-                allocation.want(entry)
+        for assignment in well_formed:
+            allocation = self._get_or_add_allocation(assignment.allocation_id, guest=False)
+            if not allocation.record.guest and assignment.changed_at_ms > allocation.entry.changed_at_ms:
+                allocation.want(assignment)  # the allocation's task carries it out
                 self._ensure_task(allocation)
-        cleared = [] if refused else list(self._entries().cleared)
+        cleared = [] if refused else list(self._section().cleared)
         if cleared != self._cleared:
             self._cleared = cleared
             self._watch.check_soon()
@@ -173,7 +172,7 @@ class DevicesPart:
         """Reclaim the devices of deleted instances, and resume the steps that waited for a guest."""
         for allocation in self._host.allocations.values():
             if allocation.record.lent_to and allocation.failure is not None:
-                allocation.due.set()
+                allocation.due.set()  # retry: the guest that had the booking's GPUs may have stopped
         if self._host.cleaner.monitors.paused:
             self._tidy_due.set()
         lent = [
@@ -181,12 +180,12 @@ class DevicesPart:
             for allocation in self._host.allocations.values()
             if allocation.record.guest and not allocation.entry.deleted
         ]
-        if lent and self._ready.is_set() and (guests := self._guests()) is not None:
+        if lent and self._ready.is_set() and (existing := self._instance_allocations()) is not None:
             for allocation in lent:
-                if allocation.entry.allocation_id not in guests:
-                    allocation.want(
-                        messages.DeviceAssignment(allocation_id=allocation.entry.allocation_id, deleted=True)
-                    )
+                allocation_id = allocation.entry.allocation_id
+                if allocation_id not in existing:
+                    # The spec has no assignment for a VM's GPUs, so the node makes the one that ends the allocation.
+                    allocation.want(messages.DeviceAssignment(allocation_id=allocation_id, deleted=True))
 
     async def lend(self, entry: messages.InstanceSpec) -> None:
         """Prepare an instance's GPUs for passthrough. Call it before each start. Raises `InstanceFailed`."""
@@ -250,9 +249,12 @@ class DevicesPart:
 
     def add_to_statement(self, body: messages.AttestedReportBody) -> None:
         """Add the devices and assignments to a report. On a VM host, the report already has the capacity."""
+        if self._ready.is_set() and self._refusal() is None:
+            self._add_capacity_and_devices(body)
+            self._add_assignments(body)
+
+    def _add_capacity_and_devices(self, body: messages.AttestedReportBody) -> None:
         host = self._host
-        if not self._ready.is_set() or self._refusal() is not None:
-            return
         # `room` is the host's capacity, and its `lacks` are the warnings about the host's setup.
         if not body.HasField("room"):
             body.room.CopyFrom(host.room)
@@ -261,7 +263,8 @@ class DevicesPart:
         # `cluster_owner` is the only customer for whom the host's kubelet may run.
         if host.room.HasField("cluster_owner"):
             body.room.cluster_owner = host.room.cluster_owner
-        body.room.takes_assignments, body.room.in_cluster = True, host.room.in_cluster
+        body.room.takes_assignments = True
+        body.room.in_cluster = host.room.in_cluster
         for device_id, device in host.devices.items():
             body.room.devices.append(device)
             reported = body.room.devices[-1]
@@ -269,10 +272,14 @@ class DevicesPart:
             reported.stale_cdi = self._watch.stale_cdi.get(device.uuid, "")[: limits.MAX_NAME_CHARS]
             if (fault := host.fault_of(device_id)) is not None:
                 reported.fault.CopyFrom(fault)
-        for allocation_id, allocation in sorted(host.allocations.items()):
-            # A trial allocation has no `changed_at_ms`. `gone_ms` is set once an allocation's cleanup has finished.
+
+    def _add_assignments(self, body: messages.AttestedReportBody) -> None:
+        """Add each booking's status, until it is cleaned up and the spec no longer lists it."""
+        for allocation_id, allocation in sorted(self._host.allocations.items()):
+            # The dummy allocation of `trial.py` has no `changed_at_ms`.
             is_booking = allocation.entry.changed_at_ms and not allocation.record.guest
-            if not is_booking or (allocation.record.gone_ms and allocation_id not in self._spec_versions):
+            is_cleaned_up = bool(allocation.record.gone_ms)
+            if not is_booking or (is_cleaned_up and allocation_id not in self._spec_versions):
                 continue
             status = rules.status_of(allocation.record, allocation.entry, allocation.failure)
             # If the spec has no assignment or an older one, also report the node's own copy.
@@ -296,6 +303,7 @@ class DevicesPart:
         """Lend a booking's GPUs to its instance, and return the booking. None: the instance starts without GPUs."""
         booked = (booking for booking in self._host.bookings() if set(spec.device_ids) & set(booking.held))
         holder = next((booking for booking in booked if booking.entry.booking_id == spec.booking_id), None)
+        # The instance may have run with another booking's GPUs before. That guest has ended, as the instance starts.
         for other in list(self._host.allocations.values()):
             if other is not holder and other.record.lent_to == spec.allocation_id:
                 await other.take_back()

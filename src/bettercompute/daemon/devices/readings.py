@@ -20,7 +20,7 @@ from bettercompute.protocol import gpu_faults
 __all__ = ["configure", "examine", "if_supported", "links_up"]
 
 # The suffix of NVML's getter and setter for each setting.
-_FUNCTIONS: Final = {
+_NVML_SUFFIXES: Final = {
     ECC: "EccMode",
     MIG: "MigMode",
     PERSISTENCE: "PersistenceMode",
@@ -34,7 +34,11 @@ _REMAP_FAILED: Final = (gpu_faults.REMAP_FAILED, "a bad row of its memory could 
 # NVML's bits for hardware causes of lowered clocks. 0x08 comes last, because it is also set with 0x80 and 0x40.
 _SLOWDOWNS: Final = {0x80: "the power brake", 0x40: "overheating", 0x08: "a hardware slowdown"}
 # NVML's field ids. They are given as numbers, because older versions of pynvml have no constant for 230.
-_RETIRED_BY_SINGLE_BITS, _RETIRED_BY_DOUBLE_BITS, _RETIREMENT_PENDING, _RECOVERY_ACTION = _FIELDS = (29, 30, 31, 230)
+_RETIRED_BY_SINGLE_BITS: Final = 29
+_RETIRED_BY_DOUBLE_BITS: Final = 30
+_RETIREMENT_PENDING: Final = 31
+_RECOVERY_ACTION: Final = 230
+_FIELDS: Final = (_RETIRED_BY_SINGLE_BITS, _RETIRED_BY_DOUBLE_BITS, _RETIREMENT_PENDING, _RECOVERY_ACTION)
 # The counts at which DCGM fails a GPU.
 _RETIRED_PAGES_LIMIT: Final = 63
 _REMAPPED_ROWS_LIMIT: Final = 512
@@ -53,8 +57,8 @@ def examine(root: HostRoot, addresses: Collection[str]) -> dict[str, Reading]:
             found[address] = Reading(
                 fault=gpu_faults.NO_DRIVER,
                 message=message,
-                lanes=_width(root, f"{address}/current_link_width"),
-                lanes_max=_width(root, f"{address}/../max_link_width"),  # `..` is the slot's PCIe port
+                lanes=_sysfs_lanes(root, f"{address}/current_link_width"),
+                lanes_max=_sysfs_lanes(root, f"{address}/../max_link_width"),  # `..` is the slot's PCIe port
             )
     if with_driver := [address for address in addresses if address not in found]:
         try:
@@ -72,9 +76,9 @@ def configure(root: HostRoot, address: str, modes: Modes) -> None:
     try:
         with open_nvml(root.calls.nvml) as nvml:
             handle = nvml.nvmlDeviceGetHandleByPciBusId(address)
-            for name, function in _FUNCTIONS.items():
+            for name, suffix in _NVML_SUFFIXES.items():
                 if name in modes:
-                    if_supported(nvml, getattr(nvml, f"nvmlDeviceSet{function}"), handle, modes[name])
+                    if_supported(nvml, getattr(nvml, f"nvmlDeviceSet{suffix}"), handle, modes[name])
     except HandlerFailed as failure:
         raise DeviceFailed(f"its {' and '.join(modes)} cannot be set: {failure.message}") from None
 
@@ -131,8 +135,8 @@ def _reading(root: HostRoot, nvml: Any, address: str, *, has_switches: bool) -> 
     modes: dict[str, int] = {}
     try:
         handle = nvml.nvmlDeviceGetHandleByPciBusId(address)
-        for name, function in _FUNCTIONS.items():
-            if (value := if_supported(nvml, getattr(nvml, f"nvmlDeviceGet{function}"), handle)) is not None:
+        for name, suffix in _NVML_SUFFIXES.items():
+            if (value := if_supported(nvml, getattr(nvml, f"nvmlDeviceGet{suffix}"), handle)) is not None:
                 modes[name] = value if isinstance(value, int) else value[0]  # the present mode, not the pending one
         rows = if_supported(nvml, nvml.nvmlDeviceGetRemappedRows, handle) or (0, 0, 0, 0)
         _, remapped_rows, is_remap_pending, has_remap_failed = rows
@@ -190,20 +194,22 @@ def _wear(nvml: Any, handle: Any, fields: Mapping[int, int], *, remapped_rows: i
 
 
 def _slowdown(nvml: Any, handle: Any) -> str:
+    """Return the hardware's cause for lowering the clocks. Empty: none."""
     # Drivers before 535 have only the second name, and NVIDIA means to remove it.
     names = ("nvmlDeviceGetCurrentClocksEventReasons", "nvmlDeviceGetCurrentClocksThrottleReasons")
     answers = (_number_or_zero(nvml, getattr(nvml, name), handle) for name in names if hasattr(nvml, name))
-    reasons = next(filter(None, answers), 0)
-    return next((cause for bit, cause in _SLOWDOWNS.items() if reasons & bit), "")
+    reason_bits = next(filter(None, answers), 0)
+    return next((cause for bit, cause in _SLOWDOWNS.items() if reason_bits & bit), "")
 
 
 def _lanes_max(root: HostRoot, nvml: Any, handle: Any, address: str) -> int:
     # NVML may report the card's 16 lanes even in a slot that has 8. In sysfs, `..` is the slot's PCIe port.
     slot_lanes = Findings(root).number(f"{PCI}/{address}/../max_link_width")
-    return min(filter(None, (slot_lanes, _number_or_zero(nvml, nvml.nvmlDeviceGetMaxPcieLinkWidth, handle))), default=0)
+    card_lanes = _number_or_zero(nvml, nvml.nvmlDeviceGetMaxPcieLinkWidth, handle)
+    return min(filter(None, (slot_lanes, card_lanes)), default=0)
 
 
-def _width(root: HostRoot, file: str) -> int:
+def _sysfs_lanes(root: HostRoot, file: str) -> int:
     """Return a number of lanes from sysfs, or 0. A device that is powered off reads as 63 or 255."""
     lanes = Findings(root).number(f"{PCI}/{file}") or 0
     return lanes if lanes <= _LANES_MAX else 0
@@ -221,7 +227,7 @@ def _fabric_fault(root: HostRoot, nvml: Any, handle: Any) -> tuple[str, str] | N
     info = nvml.c_nvmlGpuFabricInfo_t()
     if_supported(nvml, nvml.nvmlDeviceGetGpuFabricInfo, handle, ctypes.byref(info))
     if info.state != nvml.NVML_GPU_FABRIC_STATE_NOT_SUPPORTED:
-        is_up = info.state == nvml.NVML_GPU_FABRIC_STATE_COMPLETED and not info.status
+        is_up = info.state == nvml.NVML_GPU_FABRIC_STATE_COMPLETED and not info.status  # 0 is NVML_SUCCESS
     else:
         # Before Hopper, NVML has no fabric state. It counts as up without NVSwitches, or if Fabric Manager runs.
         is_up = not root.exists("dev/nvidia-nvswitchctl") or not nvswitches(root) or _fabric_manager_runs(root)

@@ -137,15 +137,18 @@ def offered(
     while NVIDIA's driver does not see it.
     """
     scanned = {device.device_id: device for device in seen}
-    # Only the driver reports a UUID. Find the remembered devices that it sees neither whole nor as MIG parts.
-    without_uuid = {key for key in remembered if key in before and not (key in scanned and scanned[key].uuid)}
-    with_uuid = [device for device in scanned.values() if device.uuid]
-    unseen = {key for key in without_uuid if not any(overlap(before[key], device) for device in with_uuid)}
+    with_driver = [device for device in scanned.values() if device.uuid]  # only NVIDIA's driver reports a UUID
+    # These remembered devices are seen by the driver neither whole nor as MIG parts.
+    unseen = {
+        key for key in remembered if key in before and not any(overlap(before[key], device) for device in with_driver)
+    }
     held_but_gone = {key for key in held if key in before and key not in scanned}
     carried_over = [before[key] for key in sorted(held_but_gone | unseen)]
+    # A device that is carried over hides what overlaps it, such as the MIG parts into which its holder has divided it.
     listed = {
         key: device for key, device in scanned.items() if not any(overlap(device, other) for other in carried_over)
     }
+    # A GPU that has left the driver, for example for a VM, is scanned with its PCI name and may lack its memory size.
     for key, device in listed.items():
         if not device.uuid and key in before and _keeps_description(before[key], device, is_held=key in held):
             listed[key] = messages.HostDevice.FromString(device.SerializeToString())  # a copy
@@ -213,10 +216,10 @@ def status_of(
 
 def to_forget(records: Iterable[Record], *, now_ms: int) -> list[Record]:
     """Return the ended allocations to purge: those older than 90 days, or beyond the newest 1,000."""
-    gone = sorted((record for record in records if record.gone_ms), key=lambda record: -record.gone_ms)
+    newest_first = sorted((record for record in records if record.gone_ms), key=lambda record: -record.gone_ms)
     return [
         record
-        for place, record in enumerate(gone)
+        for place, record in enumerate(newest_first)
         if place >= _REMEMBERED_MAX or record.gone_ms < now_ms - _REMEMBER_MS
     ]
 

@@ -18,6 +18,7 @@ from bettercompute.protocol import gpu_faults
 __all__: list[str] = []
 
 _ACCEPT: Final = "if that is intended, run `capacity enable --gpu`"
+_LONG_AGO_S: Final = -math.inf
 # Up to Volta a GPU has at most this many NVLinks, and boards divide them unevenly among its peers.
 _UNEVEN_LINKS_MAX: Final = 6
 # NVML's names of the GPUs whose NVLinks are wired on their board. The H100 SXM5 is "H100 80GB HBM3".
@@ -60,7 +61,7 @@ class SlowGpuDetector:
             if address not in self._readings:
                 # In a GPU's first reading, symptoms count at once. Otherwise a restart of bcd would return a slow GPU
                 # to service.
-                self._since_s |= {(address, reason): -math.inf for reason in gpu_faults.SLOW}
+                self._since_s |= {(address, reason): _LONG_AGO_S for reason in gpu_faults.SLOW}
             self._readings[address] = reading
 
     def judge(
@@ -98,9 +99,9 @@ class SlowGpuDetector:
 
     def _absent_peers(self, address: str, unsettled: Collection[str]) -> int:
         """Count the neighbours whose NVLinks may be off. Assume that a GPU which has never answered is a neighbour."""
-        reading = self._readings[address]
+        model = self._readings[address].model
         absent = {*self._unlinked, *unsettled} - {address}
-        return sum(self._readings.get(other, reading).model == reading.model for other in absent)
+        return sum(other not in self._readings or self._readings[other].model == model for other in absent)
 
     def _update_durations(self, address: str, reasons: Collection[str], *, now_s: float) -> dict[str, float]:
         """Record that a GPU now shows exactly these symptoms, and return how many seconds each has lasted."""
@@ -133,8 +134,10 @@ class SlowGpuDetector:
             yield gpu_faults.PCIE_NARROW, f"it has {reading.lanes} PCIe lanes, and its neighbours {lanes}: {fix}"
 
     def _links_expected(self, reading: Reading, neighbours: Collection[str]) -> int:
+        """Return how many NVLinks a GPU should have up: the most that it or a neighbour has had."""
         own = self.links.get(reading.uuid, 0)
-        if not (reading.links or reading.has_switches or _ON_BOARD.search(reading.model)):
+        is_wired = reading.links or reading.has_switches or _ON_BOARD.search(reading.model)
+        if not is_wired:
             return own  # a PCIe card may have no NVLink bridge, so do not compare it with its neighbours
         neighbour_links = max((self.links.get(uuid, 0) for uuid in neighbours), default=0)
         return max(own, self._cap_at_accepted(reading, gpu_faults.NVLINK_DOWN, neighbour_links))
@@ -150,10 +153,11 @@ class SlowGpuDetector:
             # The links are divided unevenly, so up to half of them may lead to one peer.
             return missing <= absent_peers * math.ceil(expected / 2)
         # Later boards and bridges join up to four GPUs, with equally many links between any two.
-        # So the missing share of the links must equal the absent share of the GPU's 2 or 3 peers.
+        # So missing / expected must equal absent / peers. For example, one absent peer of 3 explains 6 links of 18.
         return any(missing * peers == expected * absent for peers in (2, 3) for absent in range(1, absent_peers + 1))
 
     def _lanes_expected(self, reading: Reading, neighbours: Collection[str]) -> int:
+        """Return how many PCIe lanes a GPU should have: as many as its widest neighbour, if its slot has them."""
         # Some models narrow their link when idle. So a neighbour's lanes count only if they were seen in a performance
         # state at least as idle as this GPU's.
         seen = (self._lanes.get(uuid, {}) for uuid in neighbours)

@@ -25,6 +25,8 @@ __all__: list[str] = []
 
 # The key for a guest, in place of a program's pid and start time.
 _GUEST: Final = (0, 0)
+# The `first seen` time of a program that may predate the outage. Its run time is never long enough.
+_NEVER_COUNTS_S: Final = math.inf
 _UNRESPONSIVE: Final = frozenset({gpu_faults.GONE, gpu_faults.NVML_FAILED, gpu_faults.NVML_HANGS})
 _PART_MISSING: Final = "this MIG part is gone, as after a reboot: make it again with the same profile and placement"
 
@@ -37,10 +39,7 @@ class BookedGpuTracker:
         """When the previous boot was last known to run. No running program can be older."""
         self._host = host
         self._first_seen_s: dict[tuple[str, int], dict[tuple[int, int], float]] = {}
-        """When each program was first seen: (GPU address, outage start) -> (pid, start ticks) -> time.
-
-        The time is infinite if the program may predate the outage, so that it never counts.
-        """
+        """When each program was first seen: (GPU address, outage start) -> (pid, start ticks) -> time."""
 
     async def check(self, readings: Mapping[str, Reading]) -> None:
         """Find the booked MIG parts that are gone, and end the outages of GPUs that work again."""
@@ -62,7 +61,7 @@ class BookedGpuTracker:
         for (address, since_ms), allocation in outages.items():
             if address in readings and readings[address].fault not in _UNRESPONSIVE:
                 with contextlib.suppress(DeviceFailed):
-                    if await self._has_worked(allocation, address, since_ms):
+                    if await self._has_run_new_program(allocation, address, since_ms):
                         await host.health.end_outage(address, since_ms=since_ms)
 
     async def _missing_part_fault(
@@ -77,11 +76,11 @@ class BookedGpuTracker:
             return None
         # The customer may have removed the part to use the rest of the GPU without paying. So keep billing if the GPU
         # runs a program that belongs to no other booking.
-        usable = earlier is not None and earlier.usable
+        usable = earlier is not None and earlier.usable  # it stays so if the driver cannot list the programs
         with contextlib.suppress(DeviceFailed):
             usable = await self._runs_program_of_no_other_booking(allocation, part.parent_id, reading.parts)
         if earlier is not None and earlier.usable == usable:
-            return earlier
+            return earlier  # the fault keeps its `since_ms`
         reason = gpu_faults.PART_MISSING
         return messages.DeviceFault(reason=reason, message=_PART_MISSING, since_ms=host.now_ms(), usable=usable)
 
@@ -99,15 +98,15 @@ class BookedGpuTracker:
                     programs -= await self._programs(part_id)
         return bool(programs)
 
-    async def _has_worked(self, allocation: Allocation, address: str, since_ms: int) -> bool:
-        """Return whether a program that started after the outage began has run on the GPU for `lasts_s`."""
+    async def _has_run_new_program(self, allocation: Allocation, address: str, since_ms: int) -> bool:
+        """Record the GPU's programs, and return whether one that is newer than the outage has run for `lasts_s`."""
         programs = await self._programs(address)
         now_s = asyncio.get_running_loop().time()
         earlier = self._first_seen_s.get((address, since_ms))
         # Programs found at the first look do not count: they may predate the fault and be hung.
         # But if the outage began before the last reboot, every running program is newer than it.
         may_predate_outage = earlier is None and since_ms > self.last_boot_ended_ms
-        first_s = math.inf if may_predate_outage else now_s
+        first_s = _NEVER_COUNTS_S if may_predate_outage else now_s
         first_seen_s = {(program.pid, program.started_ticks): first_s for program in programs}
         if allocation in lending.with_guests(self._host):
             # A running guest counts as a new program, because it initializes the GPU itself. Its own reset may also

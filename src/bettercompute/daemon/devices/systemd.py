@@ -35,8 +35,8 @@ _MASK: Final = "/dev/null"
 _KUBELET: Final = "kubelet.service"
 _PODS: Final = "kubepods.slice"
 _KUBELET_CONFIG: Final = "etc/kubernetes/kubelet.conf"
-# This drop-in keeps the kubelet from starting. A mask would replace a kubelet.service that the operator has written
-# into the same folder.
+# This drop-in keeps the kubelet from starting: its condition is that the drop-in itself does not exist. A mask would
+# replace a kubelet.service that the operator has written into the same folder.
 _KUBELET_DROP_IN: Final = f"{_KUBELET}.d/90-bcd-no-booking.conf"
 _DROP_IN_TEXT: Final = (
     "# Written by bcd: the kubelet runs only during a booking with the binding `kubernetes`.\n"
@@ -89,12 +89,9 @@ class SystemdUnits:
         text = slice_unit(limits, files)
         if await asyncio.to_thread(self._read, self._units / name) != text.encode():
             await self._change_files(lambda: self._write_unit_file(name, text))
-        # systemd needs a reload if it loaded the slice before the file was written; the slice is then active without a
-        # `FragmentPath`. Asking systemd also finds a change that an earlier bcd made just before it was killed.
+        # Ask systemd even if the file was up to date: an earlier bcd may have been killed right after writing it.
         state = await self._show(name, "ActiveState", "FragmentPath", "NeedDaemonReload")
-        if state.get("NeedDaemonReload") == "yes" or (
-            state.get("ActiveState") == "active" and not state["FragmentPath"]
-        ):
+        if state.get("NeedDaemonReload") == "yes" or _was_loaded_without_file(state):
             await self._systemctl("daemon-reload")
         await self._systemctl("start", name)
 
@@ -120,13 +117,14 @@ class SystemdUnits:
     async def start_kubelet(self) -> None:
         """Undo `stop_kubelet`, and start the kubelet."""
 
-        def release() -> None:
+        def unblock() -> None:
             self._unmask(_PODS)
             self._files.remove(self._units / _KUBELET_DROP_IN)
 
-        drop_in = await asyncio.to_thread(self._read, self._units / _KUBELET_DROP_IN)
-        if drop_in or not await self.running([_KUBELET]):
-            await self._change_files(release)
+        is_blocked = bool(await asyncio.to_thread(self._read, self._units / _KUBELET_DROP_IN))
+        # A stopped kubelet needs the reload even if the drop-in is gone, because systemd may still have it loaded.
+        if is_blocked or not await self.running([_KUBELET]):
+            await self._change_files(unblock)
             await self._systemctl("daemon-reload")
         await self._systemctl("start", _KUBELET)
 
@@ -212,8 +210,9 @@ class SystemdUnits:
         await self._stop_if_running(name, "--no-block")
         loop = asyncio.get_running_loop()
         kill_at = loop.time() + _GRACE_S
+        give_up_at = kill_at + _GRACE_S
         while pids := await asyncio.to_thread(self._members, name, kill=loop.time() >= kill_at):
-            if loop.time() >= kill_at + _GRACE_S:
+            if loop.time() >= give_up_at:
                 fix = "check the kernel log, and reboot the node if it does not end"
                 raise DeviceFailed(f"pid {min(pids)} in {name} outlives SIGKILL: {fix}", reason="device-not-clean")
             await asyncio.sleep(_POLL_S)
@@ -250,3 +249,8 @@ class SystemdUnits:
             detail = "it took too long" if outcome.timed_out else printable(outcome.stderr.decode(errors="replace"))
             raise DeviceFailed(f"`systemctl {' '.join(words)}` failed: {detail}")
         return outcome.stdout.decode(errors="replace")
+
+
+def _was_loaded_without_file(state: Mapping[str, str]) -> bool:
+    """Return whether systemd has started a slice before its unit file was written."""
+    return state.get("ActiveState") == "active" and not state["FragmentPath"]

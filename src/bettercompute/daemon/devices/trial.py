@@ -37,17 +37,15 @@ async def try_gpus(host: Host, watch: Watch) -> list[messages.HostCheck]:
         checks.append(
             messages.HostCheck(name="gpu-setup", outcome="warning", reason=warning.reason, message=warning.message)
         )
-    return [*checks, *_without_driver(host), *await _narrow_links(host), await _hand_over(host)]
+    return [*checks, *_check_without_driver(host), *await _check_link_widths(host), await _check_handover(host)]
 
 
-def _without_driver(host: Host) -> Iterator[messages.HostCheck]:
+def _check_without_driver(host: Host) -> Iterator[messages.HostCheck]:
     """Yield warnings about GPUs that are not bound to NVIDIA's driver between customers."""
-    # Only the driver reports the memory size. So an allocated GPU with a known size normally has the driver, and is
-    # unbound only while a guest has it. It needs no warning.
     unbound = [
         device
         for key, device in host.devices.items()
-        if not (device.uuid or host.fault_of(key) or (device.memory_bytes and host.holder_of(key)))
+        if not (device.uuid or host.fault_of(key) or _is_unbound_only_for_guest(host, key))
     ]
     unknown = {device.model for device in unbound if not (device.memory_bytes or gpu_models.is_known(device.model))}
     for model in sorted(unknown):
@@ -65,7 +63,12 @@ def _without_driver(host: Host) -> Iterator[messages.HostCheck]:
         yield messages.HostCheck(name="gpu-cleaning", outcome="warning", reason="no-cleaning", message=message)
 
 
-async def _narrow_links(host: Host) -> list[messages.HostCheck]:
+def _is_unbound_only_for_guest(host: Host, key: str) -> bool:
+    # Only the driver reports the memory size. So an allocated GPU with a known size had the driver before its guest.
+    return bool(host.devices[key].memory_bytes and host.holder_of(key))
+
+
+async def _check_link_widths(host: Host) -> list[messages.HostCheck]:
     """Compare the PCIe links of the GPUs without NVIDIA's driver.
 
     It is only a warning: some models narrow their link at rest, and only the driver tells whether a GPU is at rest.
@@ -84,7 +87,8 @@ async def _narrow_links(host: Host) -> list[messages.HostCheck]:
     return checks
 
 
-async def _hand_over(host: Host) -> messages.HostCheck:
+async def _check_handover(host: Host) -> messages.HostCheck:
+    """Run a trial on a free GPU, if there is one."""
     usable = [key for key, device in host.devices.items() if device.uuid and host.fault_of(key) is None]
     free = [key for key in usable if host.holder_of(key) is None and key not in host.not_clean]
     if not free:
@@ -96,6 +100,7 @@ async def _hand_over(host: Host) -> messages.HostCheck:
     # Test the last GPU, because bookings take the first. Prefer a whole GPU to a MIG part.
     key = max(free, key=lambda key: (not host.device(key).parent_id, key))
     record = Record(entry=messages.DeviceAssignment(allocation_id=_TRIAL_ALLOCATION_ID))
+    # While it is among the host's allocations, the trial holds the GPU, so no booking gets it.
     trial = host.allocations[_TRIAL_ALLOCATION_ID] = Allocation(host, record)
     try:
         await trial.try_out(key)

@@ -70,7 +70,8 @@ class Watch:
         except DecodeError:
             _log.warning("the stored list of devices is damaged")
         boot_id, _, at_ms = documents.pop(_ALIVE, b"").decode(errors="replace").rpartition(" ")
-        if boot_id != self._boot_id and at_ms.isascii() and at_ms.isdigit():
+        has_rebooted = boot_id != self._boot_id
+        if has_rebooted and at_ms.isascii() and at_ms.isdigit():
             self._booked_gpus.last_boot_ended_ms = int(at_ms)
         return self._booked_gpus.last_boot_ended_ms
 
@@ -89,8 +90,7 @@ class Watch:
 
     def remarks(self) -> list[messages.HostLack]:
         """Return the problems that a provider should fix before a customer meets them."""
-        # Begin with the host's missing requirements.
-        found = list(self._host.room.lacks)
+        found = list(self._host.room.lacks)  # the host's missing requirements
         if self._blockers_message:
             found.append(messages.HostLack(reason=RESET_BLOCKED, message=self._blockers_message))
         if self.stale_cdi:
@@ -121,21 +121,7 @@ class Watch:
         host = self._host
         async with self._looking:
             try:
-                seen = await host.driver.look()
-                listed = host.addresses(host.devices)
-                new = set(map(address_of, seen)) - listed
-                without_driver = listed - {address_of(device) for device in seen if device.uuid}
-                # Check these first: a free GPU that has vanished stays listed only if it has a fault.
-                await host.health.check(new | without_driver.difference(given_up))
-                held = {key for allocation in host.allocations.values() for key in allocation.held}
-                devices = rules.offered(seen, before=host.devices, held=held, remembered=self._to_remember(given_up))
-                if devices != host.devices:
-                    host.devices = devices
-                    host.changed()
-                document = messages.HostRoom(devices=devices.values()).SerializeToString(deterministic=True)
-                if document != self._stored_list:
-                    await host.ports.records.write(_LISTED, document)
-                    self._stored_list = document
+                await self._scan_and_store(given_up)
             except Exception as error:  # noqa: BLE001 - it is tried again
                 failure = str(error) or type(error).__name__
             else:
@@ -179,6 +165,24 @@ class Watch:
             self._blockers_message = sentence
             host.changed()
 
+    async def _scan_and_store(self, given_up: Collection[str]) -> None:
+        host = self._host
+        seen = await host.driver.look()
+        listed = host.addresses(host.devices)
+        new = set(map(address_of, seen)) - listed
+        without_driver = listed - {address_of(device) for device in seen if device.uuid}
+        # Read their health before the list changes: a free GPU that has vanished stays listed only if it has a fault.
+        await host.health.check(new | without_driver.difference(given_up))
+        held = {key for allocation in host.allocations.values() for key in allocation.held}
+        devices = rules.offered(seen, before=host.devices, held=held, remembered=self._to_remember(given_up))
+        if devices != host.devices:
+            host.devices = devices
+            host.changed()
+        document = messages.HostRoom(devices=devices.values()).SerializeToString(deterministic=True)
+        if document != self._stored_list:
+            await host.ports.records.write(_LISTED, document)
+            self._stored_list = document
+
     def _to_remember(self, given_up: Collection[str]) -> set[str]:
         """Return the devices that stay listed while NVIDIA's driver does not see them: the booked and the faulty."""
         host = self._host
@@ -202,15 +206,16 @@ class Watch:
             host.health.spare(allocation.record.held, for_s=host.ports.timing.fabric_s)
         readings = await host.health.check(host.addresses(host.devices))
         if cleared:
-            host.wake()
+            host.wake()  # allocations that failed on a fault retry now
         await self._booked_gpus.check(readings)
         self._note_mig_parts(readings)
         with contextlib.suppress(OSError):  # it is tried again
             await self._record_outages()
-        await host.cleaner.resume()
+        await host.cleaner.resume()  # restores the monitors and persistence mode after a reset or a VM
         is_readable = all(
             reading.fault not in {gpu_faults.NVML_HANGS, gpu_faults.NVML_FAILED} for reading in readings.values()
         )
+        # A GPU has another UUID than the list says if it has returned to the driver, or was replaced.
         has_new_uuid = any(
             (reading := readings.get(key)) is not None and reading.uuid not in {"", device.uuid}
             for key, device in host.devices.items()

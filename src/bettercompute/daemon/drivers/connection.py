@@ -123,6 +123,7 @@ class DriverConnection:
         return decode_message(messages.driver.InvokeResponse, data)
 
     async def _stream(self, request: bytes, context: HandlerContext) -> messages.driver.InvokeResponse:
+        """Relay a method's progress and log until its stream ends or has a `reason`. The last update is the result."""
         update = messages.driver.StreamResponse()
         call = await self.transport.call(f"{SERVICE}/Stream")
         try:
@@ -138,7 +139,7 @@ class DriverConnection:
         finally:
             call.cancel()
         if not update.reason:
-            raise_for_status(call)
+            raise_for_status(call)  # the driver has reported no failure, but the stream itself may have broken
         return messages.driver.InvokeResponse(
             output_json=update.output_json, reason=update.reason, message=update.message
         )
@@ -195,6 +196,7 @@ def _trusted_path(name: str, socket: Path) -> Path:
 
 @contextlib.contextmanager
 def _ignore_unimplemented() -> Iterator[None]:
+    """Let a call pass that a driver need not implement."""
     try:
         yield
     except CallRefused as refusal:
@@ -204,6 +206,7 @@ def _ignore_unimplemented() -> Iterator[None]:
 
 @contextlib.contextmanager
 def _translate_errors(name: str, consequence: str = "") -> Iterator[None]:
+    """Turn a transport error into `HandlerFailed`, with `consequence` at the end of its message."""
     try:
         yield
     except BetterComputeError as error:

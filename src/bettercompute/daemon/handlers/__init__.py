@@ -95,11 +95,12 @@ class ProgramRunner(Protocol):
     ) -> ProgramOutcome:
         """Run to the end; the first `limit_bytes` of each output stream are kept, or the last with `keep_last`.
 
-        With `live`, output is also streamed as the command's live output, unbounded by `limit_bytes`. Without `user`
-        the program runs as the daemon's user. An empty `directory` is the user's home. `inherited` are file descriptors
-        that it inherits under the same numbers. `secrets` become `***` in all captured output. Without `heeds_cancel`
-        it starts and runs on in a cancelled command. `copies` are two functions that get all of stdout and of stderr,
-        masked too; the program waits for them.
+        - `live`: output is also streamed as the command's live output, unbounded by `limit_bytes`.
+        - `user`: the default is the daemon's user. An empty `directory` is the user's home.
+        - `inherited`: file descriptors that the program inherits under the same numbers.
+        - `secrets`: they become `***` in all captured output.
+        - `heeds_cancel`: if false, the program starts and keeps running even if the command is cancelled.
+        - `copies`: two functions that get all of stdout and of stderr, with secrets masked. The program waits for them.
         """
         ...
 
@@ -288,7 +289,7 @@ class CheckedHost(Protocol):
 
     @property
     def hosts(self) -> bool:
-        """Whether the node has a runtime."""
+        """Whether the node can host instances, which needs a runtime such as libvirt."""
         ...
 
     async def check(self) -> list[messages.HostCheck]:
@@ -304,7 +305,7 @@ class GpuHost(Protocol):
     """The daemon's part for GPUs: `devices.part.DevicesPart`. Its methods raise `HandlerFailed`."""
 
     async def check(self) -> list[messages.HostCheck]:
-        """Read every GPU, and hand a free one over and reset it."""
+        """Check every GPU's health, and test a handover and reset on a free one."""
         ...
 
     async def condemn(self, problems: Mapping[str, str], *, action: XidAction = XidAction.OUTAGE) -> None:
@@ -316,7 +317,7 @@ class GpuHost(Protocol):
         ...
 
     def ready_for_reset(self, uuids: Collection[str], *, force: bool) -> AbstractAsyncContextManager[ResetScope]:
-        """Let a command reset GPUs within the block, each time within the scope that is yielded."""
+        """Let a command reset GPUs within the block. It must wrap each reset in the yielded `ResetScope`."""
         ...
 
     async def note_reset(self, uuids: Collection[str]) -> None:
@@ -357,7 +358,7 @@ class BmcCommands(Protocol):
     async def power(
         self, context: HandlerContext, payload: messages.site.BmcPowerPayload, result: messages.site.BmcPowerResult
     ) -> None:
-        """Switch the machine."""
+        """Change the machine's power state."""
         ...
 
     async def clean_up(
@@ -443,7 +444,7 @@ class HandlerDependencies:
     storage: Callable[[], StorageCommands | None] = lambda: None
     """Returns None unless this is a storage agent."""
     survey: Callable[[], Awaitable[Any]] | None = None
-    """Records what the host's hardware says, as a `_recorded.RecordingStep`."""
+    """Records the host's hardware before a recorded check, and returns a `_recorded.RecordingStep`."""
     find_unfinished_reboot: Callable[[], Awaitable[messages.HostCheck | None]] | None = None
     """Returns a warning if the machine is about to shut down, or is still booting."""
 

@@ -35,7 +35,7 @@ async def write(
         raise HandlerFailed("invalid-payload", "follow either the journal or files")
     lines_max = payload.lines_max or MAX_OUTPUT_BYTES  # no limit: the output cannot have more lines than bytes
     if payload.follow and not payload.files:
-        # This streams until the command is cancelled.
+        # This streams until the command is cancelled, and then raises. The code below is for all other requests.
         await _journalctl.follow(context, payload, lines_max=min(lines_max, JOURNAL_LINES_MAX))
     lines = LastLines(MAX_OUTPUT_BYTES, lines_max, payload.contains.encode())
     journal_problems = []
@@ -50,7 +50,8 @@ async def write(
                 result.unreadable.add(what=path, reason=file.stated)
             else:
                 await reading(lines, lambda file=file: lines.add(file))  # type: ignore[misc] # mypy: no defaults
-        if payload.files and len(result.unreadable) == len(payload.files) and not lines.kept:
+        no_file_is_readable = bool(payload.files) and len(result.unreadable) == len(payload.files)
+        if no_file_is_readable and not lines.kept:
             first = result.unreadable[0]
             raise HandlerFailed("nothing-readable", f"{first.what}: {first.reason}")
         result.unreadable.extend(journal_problems)
@@ -68,6 +69,7 @@ async def write(
 async def _add_journal(
     context: HandlerContext, payload: messages.LogsCollectPayload, lines: LastLines
 ) -> list[messages.Unreadable]:
+    """Add the journal's last matching lines to `lines`, and return what could not be read."""
     with tempfile.TemporaryFile(dir=context.state_dir) as raw:
         read = partial(_journalctl.read, context, payload, raw, limit_bytes=lines.limit_bytes)
         if not payload.contains:
@@ -100,7 +102,7 @@ async def _follow(
         for path, file in zip(payload.files, files, strict=True)
         if not isinstance(file, Unreadable)
     ]
-    with contextlib.ExitStack() as stack:
+    with contextlib.ExitStack() as stack:  # it closes the files that are opened after a rotation
         while not context.cancelled.is_set():
             for tail in followed:
                 data = await asyncio.to_thread(_read_new_data, tail, folders, stack)

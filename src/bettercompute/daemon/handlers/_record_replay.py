@@ -32,7 +32,7 @@ _T = TypeVar("_T")
 _NO_FILE: Final = {"unreadable": NOT_FOUND}
 _NO_ANSWER: Final = "no answer in time"
 # Arguments that differ between two runs: descriptor numbers and temporary paths. In a question they become `N`.
-_CHANGING: Final = re.compile(r"(?<=/dev/fd/)[0-9]+|(?<=--temp-path )\S+")
+_VARYING_ARGUMENTS: Final = re.compile(r"(?<=/dev/fd/)[0-9]+|(?<=--temp-path )\S+")
 # A machine's GUID as ipmitool prints it: 16 bytes in hexadecimal.
 _IPMI_GUID: Final = re.compile(rb"(?: [0-9a-f]{2}){16}\s*")
 _LINES_BYTES_MAX: Final = 64 << 20
@@ -83,7 +83,7 @@ def recording_program_runner(run_program: ProgramRunner, *, folder: Path = Path(
         ask = partial(run_program, argv, **options)
         # A replay has another root folder and other descriptors, so leave those out of the question.
         command_line = " ".join(["run", program, *argv[1:]]).replace(f"{folder}/", "/")
-        question = _CHANGING.sub("N", command_line)
+        question = _VARYING_ARGUMENTS.sub("N", command_line)
         return await query_or_replay(
             question, ask, store=partial(store, program), load=load, absent={"errno": errno.ENOENT}
         )
@@ -99,6 +99,7 @@ def recording_host_root(root: HostRoot, *, only_kept: bool = False) -> HostRoot:
     calls: SystemCalls = replace(
         root.calls,
         nvml=lambda: _TapedNvml(root.calls.nvml, _Recorder(tape, only_kept=False)),
+        # These three are plain values, not functions. A tape that lacks one gets this host's value.
         **{
             name: recorder(name, partial(getattr, root.calls, name), absent=getattr(root.calls, name))
             for name in ("architecture", "page_size_bytes", "libc_version")
@@ -135,11 +136,11 @@ class _TapedRoot(HostRoot):
     """A `HostRoot` whose reads of `real` go through a recorder."""
 
     real: HostRoot
-    ask: _Recorder
+    recorder: _Recorder
 
     def data(self, path: str, *, limit_bytes: int = MAX_FILE_BYTES) -> bytes:
         def store(data: bytes) -> Any:
-            return encode_bytes(privacy.filter_file_data(self.real, path, data, self.ask.tape.identifiers.add))
+            return encode_bytes(privacy.filter_file_data(self.real, path, data, self.recorder.tape.identifiers.add))
 
         read = partial(self.real.data, path, limit_bytes=limit_bytes)
         return bytes(self._ask("read", path, read, absent=_NO_FILE, store=store, load=decode_bytes))
@@ -148,7 +149,7 @@ class _TapedRoot(HostRoot):
         yield from re.findall(rb"[^\n]*\n|[^\n]+", self.data(path, limit_bytes=_LINES_BYTES_MAX))
 
     def entries(self, path: str) -> list[str]:
-        store = partial(privacy.filter_folder_entries, self.real, path, identify=self.ask.tape.identifiers.add)
+        store = partial(privacy.filter_folder_entries, self.real, path, identify=self.recorder.tape.identifiers.add)
         return list(self._ask("list", path, partial(self.real.entries, path), absent=_NO_FILE, store=store))
 
     def exists(self, path: str) -> bool:
@@ -164,24 +165,24 @@ class _TapedRoot(HostRoot):
         return str(self._ask("realpath", path, partial(self.real.device_path, path), absent=path))
 
     def _ask(self, verb: str, path: str, read: Callable[[], Any], *, absent: Any, **store_and_load: Any) -> Any:
-        tape = self.ask.tape
-        if not tape.is_replay and privacy.is_private(self.real, path):
-            if not self.ask.only_kept:
-                return read()
+        if not self.recorder.tape.is_replay and privacy.is_private(self.real, path):
+            if not self.recorder.only_kept:
+                return read()  # the caller sees the private path, but the tape does not
             read = partial(_answer_or_raise, absent)  # treat the private path as one that does not exist
         try:
-            return self.ask(f"{verb} {path}", read, absent=absent, **store_and_load)
-        except Unreadable as error:
+            return self.recorder(f"{verb} {path}", read, absent=absent, **store_and_load)
+        except Unreadable as error:  # a stored error has no path, so add it
             raise Unreadable(path, error.reason, error.detail) from None
 
 
 class _TapedNvml:
     """Stands in for the module `pynvml`. On the tape, a handle is named after the call that has returned it."""
 
-    def __init__(self, load: Callable[[], Any], ask: _Recorder) -> None:
-        self._ask = ask
-        self._real = ask("load NVML", load, absent={"no_library": ""}, store=lambda _: True)
+    def __init__(self, load: Callable[[], Any], recorder: _Recorder) -> None:
+        self._recorder = recorder
+        self._real = recorder("load NVML", load, absent={"no_library": ""}, store=lambda _: True)
         self._handles: list[tuple[Any, str]] = []
+        """Each handle, with the question that has returned it."""
 
     def __getattr__(self, name: str) -> Any:
         import pynvml
@@ -198,7 +199,8 @@ class _TapedNvml:
         from bettercompute.daemon.inventory import nvml_child, nvml_process
 
         # An argument made by `ctypes.byref` names a structure that NVML fills.
-        filled = next(filter(None, (getattr(argument, "_obj", None) for argument in arguments)), None)
+        by_reference = (getattr(argument, "_obj", None) for argument in arguments)
+        filled = next(filter(None, by_reference), None)
         size = 0 if filled is None else ctypes.sizeof(filled)
         question = self._question(name, [argument for argument in arguments if not hasattr(argument, "_obj")])
         is_handle = "Handle" in name
@@ -217,7 +219,7 @@ class _TapedNvml:
             return object() if is_handle else nvml_process.decode(stored)
 
         absent = {"nvml_error": self.NVML_ERROR_FUNCTION_NOT_FOUND}
-        value = self._ask(
+        value = self._recorder(
             question, lambda: getattr(self._real, name)(*arguments), absent=absent, store=store, load=load
         )
         if is_handle:

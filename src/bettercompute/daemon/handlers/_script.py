@@ -47,11 +47,12 @@ class Script:
         variables, secrets = await _variables(payload, context)
         environment = base_environment(user, variables)
         files = OutputFiles(context.state_dir)
-        await asyncio.to_thread(files.prune, now_ms=context.world.clock.now_ms())
+        await asyncio.to_thread(files.prune, now_ms=context.world.clock.now_ms())  # the output of earlier commands
         stdout = OutputFile(files.path(context.command_id, stderr=False))
         stderr = OutputFile(files.path(context.command_id, stderr=True))
-        with _script_file(payload.script, context.state_dir, user) as script:
-            interpreter = [] if script is None else _interpreter_argv(payload.script, script)
+        with _script_file(payload.script, context.state_dir, user) as script_path:
+            # Without a script, `argv` is the whole command line. With one, it holds the script's arguments.
+            interpreter = [] if script_path is None else _interpreter_argv(payload.script, script_path)
             argv = [*interpreter, *payload.argv]
             if not argv or not argv[0]:
                 raise HandlerFailed("invalid-payload", "it names no program: give `argv` or `script`")
@@ -81,7 +82,7 @@ class Script:
                 raise
             except OSError as error:
                 reason, sentence = explain_start_failure(error)
-                if script is None and isinstance(error, FileNotFoundError):
+                if script_path is None and isinstance(error, FileNotFoundError):
                     sentence += "; to send a script from your machine, use `script --file`"
                 raise HandlerFailed(reason, sentence) from None
         return await self._encode_outcome(outcome, user, stdout=stdout, stderr=stderr)
@@ -153,7 +154,7 @@ def _script_file(text: str, state_dir: Path, user: HostUser) -> Iterator[Path | 
     if not text:
         yield None
         return
-    clean = text.removeprefix("\ufeff")
+    clean = text.removeprefix("\ufeff")  # the byte order mark that Windows editors add
     # A script with Windows line ends would fail on its first line. If that line has no CR, later CRs are kept.
     if clean.partition("\n")[0].endswith("\r"):
         clean = clean.replace("\r\n", "\n")

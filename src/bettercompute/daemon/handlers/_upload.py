@@ -37,6 +37,7 @@ HEADERS_MAX = 32
 HEADER_VALUE_MAX_CHARS = 4_096
 # The timeout for each step of the upload. The command's timeout limits the upload as a whole.
 STEP_TIMEOUT_S = 30.0
+# The fix that messages name for a certificate from an untrusted CA.
 CURE = "set ca_file under [logs]"
 
 METADATA = refused_addresses.METADATA
@@ -113,8 +114,9 @@ async def resolve_target(
 
 def is_forbidden(address: str, allow_networks: Sequence[str]) -> bool:
     """Return whether an address is this host's, link-local, a metadata service's, or not a host address."""
-    ip: Address = ipaddress.ip_address(address.partition("%")[0])
+    ip: Address = ipaddress.ip_address(address.partition("%")[0])  # without an IPv6 zone, such as `%eth0`
     if isinstance(ip, ipaddress.IPv6Address):
+        # Judge an embedded IPv4 address as such, or `::ffff:127.0.0.1` would pass.
         ip = ip.ipv4_mapped or ip.sixtofour or ip
     if any(ip in ipaddress.ip_network(network) for network in allow_networks):
         return False
@@ -182,7 +184,7 @@ async def request(
 
 
 async def _first_reachable(target: Target) -> str:
-    """Return the checked address that answers first."""
+    """Return the checked address that answers first. The test connection is closed, and httpx opens its own."""
     if len(target.addresses) == 1:
         return target.addresses[0]
     loop = asyncio.get_running_loop()

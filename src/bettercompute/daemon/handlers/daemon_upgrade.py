@@ -90,15 +90,16 @@ class DaemonUpgrade:
             )
         async with releases.switching:
             try:
-                await self._switch(context, payload, releases, until=started_at + context.timeout_ms / 1000 - MARGIN_S)
+                deadline = started_at + context.timeout_ms / 1000 - MARGIN_S
+                await self._switch(context, payload, releases, until=deadline)
             except ReleaseRefused as refusal:
                 raise HandlerFailed(refusal.reason, refusal.message) from None
             # The daemon shuts down now, which cancels this task.
             return await asyncio.get_running_loop().create_future()  # type: ignore[no-any-return]  # it is never set
 
     def _check_allowed(self, context: HandlerContext, payload: messages.DaemonUpgradePayload) -> None:
-        paths = context.config.value.update.release_keys
-        if not paths:
+        key_paths = context.config.value.update.release_keys
+        if not key_paths:
             raise HandlerFailed(
                 "unsupported",
                 "this host does not accept releases: list the public signing keys in [update] release_keys of bcd's "
@@ -108,7 +109,7 @@ class DaemonUpgrade:
         # The version installed by hand is on the disk, and needs neither a file nor a signature.
         installed_version = None if self._releases is None else self._releases.started.version
         if payload.sha256 or version != installed_version:
-            _check_signature(payload, paths)
+            _check_signature(payload, key_paths)
         try:
             release_order(version)  # only to validate its format
         except ValueError as error:
@@ -116,8 +117,11 @@ class DaemonUpgrade:
         pinned = self._pinned_version()
         if pinned not in ("", version):
             raise HandlerFailed("pinned", f"the spec pins this node to version {pinned} (daemon.pinned_version)")
-        if not is_older(version, than=__version__):
-            return
+        if is_older(version, than=__version__):
+            self._check_downgrade_allowed(context, version)
+
+    def _check_downgrade_allowed(self, context: HandlerContext, version: str) -> None:
+        """Fail unless the host permits downgrades, and its approvers have signed this one if they must."""
         try:
             check_power(context.config.value.access, DOWNGRADE_KIND)  # also for a downgrade by daemon.upgrade
         except Refused as refusal:
@@ -125,6 +129,7 @@ class DaemonUpgrade:
         approvers = self._authority().approvers
         # Approval is needed if the node has approvers for a tier (a class of dangerous commands) that has downgrades.
         needs_approval = approvers.keys and not KINDS[DOWNGRADE_KIND].destructive_tiers.isdisjoint(approvers.tiers)
+        # Approvals are checked by kind before a handler runs, so a downgrade that is sent as an upgrade has none.
         if needs_approval and self.kind != DOWNGRADE_KIND:
             raise HandlerFailed(
                 "approval-required",
@@ -161,7 +166,7 @@ class DaemonUpgrade:
             releases.switch_to(folder, version=version, command_id=context.command_id, timeout_ms=context.timeout_ms)
         except BaseException as error:
             await _in_thread(lambda _: releases.remove(folder))
-            if isinstance(error, OSError) and not isinstance(error, TimeoutError):
+            if isinstance(error, OSError) and not isinstance(error, TimeoutError):  # such as a full disk
                 raise refusal_of(error) from None
             raise
 
@@ -181,7 +186,7 @@ class DaemonUpgrade:
                     raise HandlerFailed(
                         "no-release", f"the gateway refused to send the release: {error.message}"
                     ) from None
-                pause_s = max(pause_s, (error.pushback_ms or 0) / 1000)
+                pause_s = max(pause_s, (error.pushback_ms or 0) / 1000)  # the gateway may request a longer pause
             await _pause(context, pause_s)
 
 
@@ -190,10 +195,11 @@ def create_handler(dependencies: HandlerDependencies) -> Handler:
     return DaemonUpgrade(dependencies)
 
 
-def _check_signature(payload: messages.DaemonUpgradePayload, paths: tuple[Path, ...]) -> None:
+def _check_signature(payload: messages.DaemonUpgradePayload, key_paths: tuple[Path, ...]) -> None:
+    """Fail unless one of these keys has signed the release's hash."""
     if len(payload.sha256) != SHA256_BYTES:
         raise HandlerFailed("bad-signature", f"sha256 has {len(payload.sha256)} bytes: it must have {SHA256_BYTES}")
-    for path in paths:
+    for path in key_paths:
         try:
             key = keyfiles.public_key_from_pem(path.read_bytes(), name=str(path))
         except OSError as error:

@@ -1,4 +1,8 @@
-"""`diag.dcgm`: run NVIDIA's diagnostics with dcgmi. It succeeds only if tests ran and none failed."""
+"""`diag.dcgm`: run NVIDIA's diagnostics with dcgmi. It succeeds only if tests ran and none failed.
+
+dcgmi names GPUs by number, and bcd by PCI address. If DCGM's daemon (the host engine) runs, the numbers are its own,
+and stay the same. Otherwise they are NVML's indexes, which shift when a VM takes or returns a GPU.
+"""
 
 from __future__ import annotations
 
@@ -61,8 +65,8 @@ class DiagDcgm:
         requested: dict[int, str] = {}  # PCI addresses by NVML's index; empty: test all GPUs
         if payload.gpu_uuids:
             requested = await run_nvml(partial(self._addresses_by_index, list(payload.gpu_uuids)))
-        # Read the addresses before the tests, because a GPU that fails may not answer afterwards.
         host = self._devices()
+        # Read the addresses before the tests, because a GPU that fails may not answer afterwards.
         gpu_count = 0
         addresses: dict[int | str, str] = {}  # PCI addresses by GPU number (int) and by serial number (str)
         with contextlib.suppress(HandlerFailed):  # if NVML fails, dcgmi will report what is wrong with the driver
@@ -74,8 +78,7 @@ class DiagDcgm:
         if by_dcgm_number:
             addresses = _with_dcgm_numbers(addresses, by_dcgm_number)
         if requested:
-            # If DCGM's daemon does not run, dcgmi uses NVML's indexes.
-            numbered = requested if by_dcgm_number is None else by_dcgm_number
+            numbered = requested if by_dcgm_number is None else by_dcgm_number  # None: no host engine runs
             argv += ["-i", _numbers_of(requested.values(), numbered)]
         await context.progress(f"running DCGM's tests of level {level}")
         outcome = await _run(context, argv)
@@ -114,7 +117,7 @@ class DiagDcgm:
                     handle = nvml.nvmlDeviceGetHandleByIndex(index)
                     found[index] = kernel_address(nvml.nvmlDeviceGetPciInfo(handle).busId)
                     serials[nvml.nvmlDeviceGetSerial(handle)] = found[index]
-        if len(serials) == len(found):
+        if len(serials) == len(found):  # no serial number is missing or shared
             found.update(serials.items())
         return count, found
 
@@ -131,10 +134,7 @@ async def _addresses_by_dcgm_number(context: HandlerContext) -> dict[int, str] |
 
 
 def _with_dcgm_numbers(addresses: Mapping[int | str, str], numbered: Mapping[int, str]) -> dict[int | str, str]:
-    """Replace the keys that are NVML's indexes by DCGM's numbers. Keep those that are serial numbers.
-
-    DCGM's daemon (the host engine) keeps its GPU numbers, while NVML's indexes shift when a VM takes or returns a GPU.
-    """
+    """Replace the keys that are NVML's indexes by DCGM's numbers. Keep those that are serial numbers."""
     renumbered: dict[int | str, str] = {key: address for key, address in addresses.items() if isinstance(key, str)}
     renumbered.update(numbered.items())
     return renumbered

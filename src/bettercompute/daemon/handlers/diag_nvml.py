@@ -41,11 +41,11 @@ class DiagNvml:
 
     def _read(self, uuids: Sequence[str], *, processes: bool) -> messages.DiagNvmlResult:
         with open_nvml(self._load) as nvml:
-            version = _call_if_supported(nvml, nvml.nvmlSystemGetCudaDriverVersion)
+            cuda = _call_if_supported(nvml, nvml.nvmlSystemGetCudaDriverVersion)  # 12040 means 12.4
             result = messages.DiagNvmlResult(
                 driver_version=_call_if_supported(nvml, nvml.nvmlSystemGetDriverVersion),
                 nvml_version=_call_if_supported(nvml, nvml.nvmlSystemGetNVMLVersion),
-                cuda_version=version and f"{version // 1000}.{version % 1000 // 10}",
+                cuda_version=cuda and f"{cuda // 1000}.{cuda % 1000 // 10}",
             )
             indexes = {nvml.nvmlDeviceGetIndex(handle_of(nvml, uuid)) for uuid in uuids}
             # Without `uuids`, read all GPUs.
@@ -110,18 +110,16 @@ class _GpuReader:
 
     def _read_throttle_reasons(self, handle: Any) -> None:
         nvml = self._nvml
-        active = self._query("throttle_reasons", nvml.nvmlDeviceGetCurrentClocksThrottleReasons, handle)
+        active_bits = self._query("throttle_reasons", nvml.nvmlDeviceGetCurrentClocksThrottleReasons, handle)
         # pynvml has a constant for the bit of each reason. `All` is the mask of all bits.
         bits = {
             name.removeprefix(_THROTTLE_PREFIX): getattr(nvml, name)
             for name in dir(nvml)
             if name.startswith(_THROTTLE_PREFIX)
         }
-        self._gpu.throttle_reasons.extend(
-            sorted(
-                name for name, bit in bits.items() if active and name != "All" and isinstance(bit, int) and bit & active
-            )
-        )
+        reasons = {name: bit for name, bit in bits.items() if name != "All" and isinstance(bit, int)}
+        if active_bits:
+            self._gpu.throttle_reasons.extend(sorted(name for name, bit in reasons.items() if bit & active_bits))
 
     def _read_processes(self, handle: Any) -> None:
         found = self._query("processes", lambda device: processes_of(self._nvml, device), handle)

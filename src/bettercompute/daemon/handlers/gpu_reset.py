@@ -78,15 +78,15 @@ class GpuReset:
         result = messages.GpuResetResult()
         is_any_outcome_unknown = False
         groups = await run_nvml(partial(self._plan_resets, uuids, force=payload.force))
-        async with self._prepare_host(uuids, force=payload.force) as scope:
+        async with self._prepare_host(uuids, force=payload.force) as persistence_mode_off:
             for group in groups:
                 if context.cancelled.is_set():
                     raise HandlerCancelled
                 await context.progress(f"resetting {', '.join(group.named)}", 100 * len(result.gpus) // len(uuids))
-                async with scope(group.named):
+                async with persistence_mode_off(group.named):
                     was_reset, message = await self._reset(context, group)
                 if was_reset and (host := self._devices()) is not None:
-                    await host.note_reset(group.named)
+                    await host.note_reset(group.named)  # clears the faults that a reset fixes
                 if was_reset is None:  # nvidia-smi hung, or the GPUs do not answer
                     is_any_outcome_unknown = True
                 result.gpus.extend(
@@ -114,8 +114,9 @@ class GpuReset:
 
     async def _reset(self, context: HandlerContext, group: ResetGroup) -> tuple[bool | None, str]:
         """Return whether the GPUs were reset and answer again (None: not known), and the message of nvidia-smi."""
-        done, message = await run_reset(context.run_program, group.named, live=True)
-        if done is False:  # None means that nvidia-smi hung, so the reset may have happened
+        succeeded, message = await run_reset(context.run_program, group.named, live=True)
+        has_hung = succeeded is None  # the reset may have happened all the same
+        if not succeeded and not has_hung:
             with contextlib.suppress(HandlerFailed):  # then report only nvidia-smi's message
                 message = "; ".join([message, *await run_nvml(partial(self._likely_blockers, group))])
             return False, message
@@ -123,7 +124,7 @@ class GpuReset:
             await run_nvml(partial(self._require_answer, group.named))
         except HandlerFailed as error:
             return None, f"{message}; it does not answer after the reset: {error.message}"
-        if done is None:
+        if has_hung:
             return None, f"{message}; it answers, so run the command again"
         return True, message
 
@@ -198,6 +199,7 @@ def group_by_nvlink(ends: Mapping[str, frozenset[str]], named: Sequence[str]) ->
 
     `ends` maps each GPU's UUID to its own PCI address and those of its NVLink peers.
     """
+    # Two GPUs are joined if they share an address: that of one of them, or of a switch that both are linked to.
     # A named GPU that `ends` lacks gets its UUID as its only address, and so forms a group of its own.
     ungrouped = {**{uuid: frozenset({uuid}) for uuid in named}, **ends}
     groups = []

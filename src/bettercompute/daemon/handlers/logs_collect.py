@@ -41,17 +41,24 @@ class LogsCollect:
 
     async def run(self, context: HandlerContext) -> bytes:
         """Collect and upload; returns the serialized `LogsCollectResult`."""
-        payload, settings = context.payload, context.config.value.logs
+        payload = context.payload
         assert isinstance(payload, messages.LogsCollectPayload), "the kind table names the payload"
         _check_payload(payload)
         _check_consent(payload, context.config.value.access)
-        if not payload.upload_url:
+        if payload.upload_url:
+            result = await self._collect_and_upload(context, payload)
+        else:
             try:
-                written = await _log_output.write(context, payload, reading=partial(_read_in_thread, context))
+                result = await _log_output.write(context, payload, reading=partial(_read_in_thread, context))
             except OSError as error:
                 raise HandlerFailed("spool-failed", f"the logs cannot be read: {error.strerror}") from None
-            await context.progress(_summary(written))
-            return encode_result(KINDS[self.kind], written)
+        await context.progress(_summary(result))
+        return encode_result(KINDS[self.kind], result)
+
+    async def _collect_and_upload(
+        self, context: HandlerContext, payload: messages.LogsCollectPayload
+    ) -> messages.LogsCollectResult:
+        settings = context.config.value.logs
         headers = [
             (header.name, await _secret(context, header.value_ref) if header.value_ref else header.value)
             for header in payload.upload_headers
@@ -71,7 +78,8 @@ class LogsCollect:
                 if _wants_journal(payload):
                     journal_problems = await _add_journal(context, payload, log_spool)
                 await _add_files(context, payload, log_spool, result)
-                if payload.files and len(result.unreadable) == len(payload.files) and not log_spool.lines:
+                no_file_is_readable = bool(payload.files) and len(result.unreadable) == len(payload.files)
+                if no_file_is_readable and not log_spool.lines:
                     first = result.unreadable[0]
                     raise HandlerFailed("nothing-readable", f"{first.what}: {first.reason}")
                 result.unreadable.extend(journal_problems)
@@ -84,8 +92,7 @@ class LogsCollect:
             raise HandlerFailed("spool-failed", f"{context.state_dir} cannot hold the logs: {error.strerror}") from None
         result.lines, result.read_bytes, result.truncated = log_spool.lines, log_spool.read_bytes, log_spool.truncated
         result.uploaded_bytes = size_bytes
-        await context.progress(_summary(result))
-        return encode_result(KINDS[self.kind], result)
+        return result
 
 
 HANDLER: Handler = LogsCollect()

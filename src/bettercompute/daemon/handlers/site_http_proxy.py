@@ -5,7 +5,7 @@ The host's configuration lists what may be reached. No redirect is followed, so 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -57,23 +57,14 @@ async def _exchange(context: HandlerContext) -> messages.site.SiteHttpProxyResul
     secrets = {
         header.value_ref: await context.secret(header.value_ref) for header in payload.headers if header.value_ref
     }
-    given = [
-        (header.name, secrets[header.value_ref].decode("latin-1").strip() if header.value_ref else header.value)
-        for header in payload.headers
-    ]
-    try:
-        # A compressed answer could grow beyond the limit, and hide a secret from the mask.
-        headers = {**checked_headers(given), "accept-encoding": "identity"}
-    except HandlerFailed as failure:
-        # `checked_headers` words its errors for uploads.
-        raise HandlerFailed("bad-request", failure.message.replace("upload_", "").replace("upload ", "")) from None
+    headers = _request_headers(payload, secrets)
     url = urlsplit(payload.url)
     path = (url.path or "/") + (f"?{url.query}" if url.query else "")
     target = Target(
         scheme=scheme, host=host, port=port, authority=url.netloc, path=path, addresses=(host,), headers=headers
     )
     # Also mask the part of a secret after `Basic` or `Bearer`, because a device may echo that part alone.
-    hidden = [part for secret in secrets.values() for part in (secret, *secret.strip().split(maxsplit=1)[1:])]
+    to_mask = [part for secret in secrets.values() for part in (secret, *secret.strip().split(maxsplit=1)[1:])]
     body = b""
     try:
         async with request(
@@ -84,7 +75,7 @@ async def _exchange(context: HandlerContext) -> messages.site.SiteHttpProxyResul
             cure=_CERTIFICATE_FIX,
             transfer="request to",
         ) as answer:
-            mask = SecretMask(hidden)
+            mask = SecretMask(to_mask)
             async for chunk in answer.aiter_raw():
                 body += mask.feed(chunk)
                 if len(body) > _BODY_BYTES_MAX:
@@ -92,11 +83,11 @@ async def _exchange(context: HandlerContext) -> messages.site.SiteHttpProxyResul
             else:  # the body is complete, so add the bytes that the mask held back as a possible start of a secret
                 body += mask.finish()
     except HandlerFailed as failure:
-        raise HandlerFailed("request-failed", _masked(failure.message.encode(), hidden)) from None
+        raise HandlerFailed("request-failed", _masked(failure.message.encode(), to_mask)) from None
     return messages.site.SiteHttpProxyResult(
         status=answer.status_code,
         headers=[
-            messages.site.HttpHeader(name=name, value=_masked(value.encode(), hidden))
+            messages.site.HttpHeader(name=name, value=_masked(value.encode(), to_mask))
             for name, value in answer.headers.multi_items()
             if name not in _WITHHELD
         ],
@@ -105,7 +96,22 @@ async def _exchange(context: HandlerContext) -> messages.site.SiteHttpProxyResul
     )
 
 
+def _request_headers(payload: messages.site.SiteHttpProxyPayload, secrets: Mapping[str, bytes]) -> dict[str, str]:
+    """Return the checked headers. A header with a `value_ref` gets the value of that secret."""
+    given = [
+        (header.name, secrets[header.value_ref].decode("latin-1").strip() if header.value_ref else header.value)
+        for header in payload.headers
+    ]
+    try:
+        # A compressed answer could grow beyond the limit, and hide a secret from the mask.
+        return {**checked_headers(given), "accept-encoding": "identity"}
+    except HandlerFailed as failure:
+        # `checked_headers` words its errors for uploads.
+        raise HandlerFailed("bad-request", failure.message.replace("upload_", "").replace("upload ", "")) from None
+
+
 def _origin(text: str) -> tuple[str, str, int]:
+    """Validate a URL, and return its scheme, host and port."""
     try:
         url = urlsplit(text)
         is_plain = len(text) <= URL_MAX_CHARS and text.isascii() and text.isprintable() and " " not in text

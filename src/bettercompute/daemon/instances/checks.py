@@ -87,6 +87,7 @@ def _checks(spec: messages.InstanceSpec) -> Iterator[tuple[str, bool]]:
     yield "vcpus", 0 < spec.vcpus <= _VCPUS_MAX
     yield "memory_bytes", 0 < spec.memory_bytes <= _BYTES_MAX
     yield "root_disk_bytes", 0 < spec.root_disk_bytes <= _BYTES_MAX
+    # An imported VM and one that is installed from an ISO have no image, so their `image` only names the firmware.
     yield "image", _is_image(spec.image) or spec.image in _IMPORTED_IMAGES or _is_only_firmware(spec)
     yield "cd_drives", not spec.cd_drives or _are_cd_drives(spec)
     yield "imported", imports.is_valid(spec)
@@ -130,6 +131,7 @@ def _is_only_firmware(spec: messages.InstanceSpec) -> bool:
 
 
 def _are_cd_drives(spec: messages.InstanceSpec) -> bool:
+    """Return whether all drives are listed, even empty ones, and each that is not empty holds a valid ISO."""
     are_isos = all(_is_image(iso, formats=("iso",)) and not is_backup(iso) for iso in cd_drives.media(spec))
     return are_isos and len(spec.cd_drives) == limits.MAX_CD_DRIVES and spec.runtime == LIBVIRT_KVM
 
@@ -155,6 +157,7 @@ def _is_move(move: messages.LiveMove) -> bool:
 
 
 def _is_pooled(spec: messages.InstanceSpec) -> bool:
+    """Return whether the Ceph pool and its disks are valid for this instance."""
     disks = spec.pool.disks
     volume_ids = {volume.volume_id for volume in spec.volumes if not volume.deleted}
     # `port` is the PCIe port at which a volume is attached. No two volumes may share one.
@@ -199,7 +202,7 @@ def _is_network(network: messages.InstanceNetwork) -> bool:
 def _is_rule(rule: messages.NetworkRule) -> bool:
     return (
         has_valid_protocol(rule)
-        and rule.port_min <= (rule.port_max or rule.port_min) <= _PORT_MAX
+        and rule.port_min <= (rule.port_max or rule.port_min) <= _PORT_MAX  # a single port has no `port_max`
         and len(rule.cidrs) <= limits.MAX_ADDRESSES
         and all(_parses(ipaddress.ip_interface, text) for text in rule.cidrs)
     )

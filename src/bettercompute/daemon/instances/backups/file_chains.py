@@ -77,7 +77,7 @@ class FileChains:
         uses_libvirt = self._with_libvirt and entry.runtime == LIBVIRT_KVM
         if running and not uses_libvirt:
             raise copies_only_stopped()
-        disks = await self._disks.own(entry, running=running)
+        disks = await self._disks.own(entry, running=running)  # the root disk and the volumes
         with file_errors():
             small_files = await asyncio.to_thread(read_non_disk_files, disks[""], entry, order)
         # Only the backup for a cold migration includes snapshots.
@@ -164,8 +164,8 @@ class _Backup:
         try:
             await self._upload(sources)
         except ProgramFailed:
-            # The sources are commands only in a pull backup. If its libvirt job is gone, the guest has stopped.
-            if not isinstance(sources[0], Path) and await is_idle(domain):
+            is_pull = not isinstance(sources[0], Path)  # only then are the sources commands
+            if is_pull and await is_idle(domain):  # the libvirt job is gone, so the guest has stopped
                 raise interrupted() from None
             raise
 
@@ -174,8 +174,8 @@ class _Backup:
         async with storage_daemon(self.disks) as daemon:
             nodes = await nodes_of(daemon, self.disks)
             async with self._plan_incremental(daemon, nodes):
-                for node, disk, copy in zip(nodes, self.disks, self.copies, strict=True):
-                    if self.manifest.incremental:
+                if self.manifest.incremental:
+                    for node, disk, copy in zip(nodes, self.disks, self.copies, strict=True):
                         # With a backing file, QEMU records zeros and does not leave them out.
                         backing = ("-u", "-F", "qcow2", "-b", disk.name)
                         copy.touch(0o600)
@@ -187,13 +187,11 @@ class _Backup:
         elif self.manifest.order.with_snapshots:  # the snapshots are inside the qcow2 files
             await self._upload(self.disks)
         else:
-            pairs = zip(self.disks, nodes, strict=True)
-            await self._upload(
-                [
-                    await _full_backup_source(disk, has_extras=bool(node.snapshots or node.bitmaps))
-                    for disk, node in pairs
-                ]
-            )
+            sources = [
+                await _full_backup_source(disk, has_extras=bool(node.snapshots or node.bitmaps))
+                for disk, node in zip(self.disks, nodes, strict=True)
+            ]
+            await self._upload(sources)
         is_for_migration = not self.manifest.order.image
         if not is_for_migration:  # a migration needs no bitmap, because its source disks are deleted
             async with storage_daemon(self.disks) as daemon:
@@ -212,6 +210,7 @@ class _Backup:
 
     @property
     def _checkpoint(self) -> str:
+        """The name of the bitmap that tracks the changes after this backup."""
         return PREFIX + self.manifest.order.backup_id
 
     async def _push(self, domain: str, *, parent: str) -> None:
@@ -259,7 +258,7 @@ class _Backup:
         manifest, transfer = self.manifest, self.transfer
         for volume_id, disk, source in zip(self.volume_ids, self.disks, sources, strict=True):
             disk_bytes, used_bytes = size_of(disk) or 0, _used_bytes(disk)
-            if manifest.order.with_snapshots:
+            if manifest.order.with_snapshots:  # the snapshots are stored too, so the disk's size is no cap
                 used_bytes = uncompressed_bytes(disk)
             file = messages.BackupFile(volume_id=volume_id, format="raw", disk_bytes=disk_bytes, used_bytes=used_bytes)
             if isinstance(source, Path):
@@ -318,4 +317,5 @@ async def _full_backup_source(disk: Path, *, has_extras: bool) -> Path | Argv:
         with contextlib.suppress(InstanceFailed):
             await check_tables(disk)
             return disk
+    # nbdcopy starts the server that stands between the brackets, and writes its disk to stdout.
     return ("nbdcopy", "--", "[", "qemu-nbd", "--read-only", "--format=qcow2", disk, "]", "-")

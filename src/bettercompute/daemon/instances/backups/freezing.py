@@ -41,7 +41,7 @@ __all__ = ["Freeze", "frozen", "paused", "thaw_abandoned"]
 _log = structlog.get_logger("bcd.instances")
 
 _FREEZE_MARK: Final = "frozen"
-_FAILED: Final = "freeze-failed"
+_FAILURE_FILE: Final = "freeze-failed"
 _PAUSE_MARK: Final = "paused"
 _UNDO_COMMANDS: Final = {_FREEZE_MARK: "domfsthaw", _PAUSE_MARK: "resume"}
 # Matches the errors after which the guest is certainly not frozen.
@@ -55,7 +55,10 @@ _WINDOWS_AGENT_S: Final = 40
 _FROZEN_S_MAX: Final = 60
 _WATCH_S: Final = 1
 # The thaw script. It starts work when its stdin closes, as when bcd dies. Arguments: mark, command, domain, and virsh.
-_TIMER: Final = f"""
+# It reads stdin as descriptor 3, because the shell gives a background job /dev/null. It retries until the mark is gone:
+# - If the thaw works, or the guest has stopped, it removes the mark.
+# - After any other error of a thaw, it records the failure, unless Windows has thawed itself.
+_TIMER_SCRIPT: Final = f"""
 exec 3<&0
 (
   mark=$1 undo=$2 domain=$3; shift 3
@@ -68,7 +71,7 @@ exec 3<&0
       # libvirt also says that of a paused guest, which is still frozen.
       if "$@" domstate "$domain" 2>&1 | grep -Eq 'shut off|crashed|{NOT_RUNNING}'; then rm -f "$mark"; else sleep 2; fi
     else
-      [ "$undo" = resume ] || echo "$said" | grep -q '{_THAWED_ITSELF}' || ln -f "$mark" "${{mark%/*}}/{_FAILED}"
+      [ "$undo" = resume ] || echo "$said" | grep -q '{_THAWED_ITSELF}' || ln -f "$mark" "${{mark%/*}}/{_FAILURE_FILE}"
       sleep 2
     fi
   done
@@ -111,7 +114,9 @@ async def frozen(folder: Path) -> AsyncIterator[Freeze]:
 
 
 def _is_freeze_allowed(spec: messages.InstanceSpec, folder: Path) -> bool:
-    return spec.freeze == agent_use.ON and not agent_use.is_freeze_blocked_by_failure(spec, _failed_for_ms(folder))
+    if spec.freeze != agent_use.ON:
+        return False
+    return not agent_use.is_freeze_blocked_by_failure(spec, _freeze_on_at_ms_of_failure(folder))
 
 
 async def _is_agent_connected(domain: str) -> bool:
@@ -200,11 +205,11 @@ def cancel_pending_thaw(folder: Path) -> None:
 
 def faults_of(folder: Path) -> AgentFaults:
     """Return the failures of a guest's freezes and thaws."""
-    if (failed_for_ms := _failed_for_ms(folder)) is None:
+    if (failed_for_ms := _freeze_on_at_ms_of_failure(folder)) is None:
         return AgentFaults()
     try:
         # They are the same file if the failure belongs to the freeze whose thaw is still unconfirmed.
-        is_frozen = (folder / _FREEZE_MARK).samefile(folder / _FAILED)
+        is_frozen = (folder / _FREEZE_MARK).samefile(folder / _FAILURE_FILE)
     except OSError:
         is_frozen = False
     return AgentFaults(freeze_failed_for_ms=failed_for_ms, is_frozen=is_frozen)
@@ -240,10 +245,10 @@ async def _spec_of(folder: Path) -> messages.InstanceSpec:
     return messages.InstanceSpec() if record is None else record.entry
 
 
-def _failed_for_ms(folder: Path) -> int | None:
+def _freeze_on_at_ms_of_failure(folder: Path) -> int | None:
     """Return the `freeze_on_at_ms` that was in force when a freeze or thaw last failed, or None if none has."""
     try:
-        text = (folder / _FAILED).read_bytes()
+        text = (folder / _FAILURE_FILE).read_bytes()
     except OSError:
         return None
     return int(text) if text.isdigit() else 0  # the marks of 0.5.0 are empty
@@ -256,8 +261,8 @@ def _log_and_record_failure(mark: Path, failure: ProgramFailed) -> None:
 
 def _record_failure(mark: Path) -> None:
     with contextlib.suppress(OSError):
-        mark.with_name(_FAILED).unlink(missing_ok=True)
-        mark.with_name(_FAILED).hardlink_to(mark)
+        mark.with_name(_FAILURE_FILE).unlink(missing_ok=True)
+        mark.with_name(_FAILURE_FILE).hardlink_to(mark)
 
 
 def _create_mark(mark: Path, spec: messages.InstanceSpec) -> bool:
@@ -277,14 +282,14 @@ async def _thaw_timer(mark: Path) -> AsyncIterator[None]:
     """Start the timer. It acts on a remaining mark when the block ends, bcd dies, or `_FROZEN_S_MAX` has passed."""
     reader, writer = os.pipe()
     try:
-        thaw = (_UNDO_COMMANDS[mark.name], NAME_PREFIX + mark.parent.name, *VIRSH)
+        command_domain_and_virsh = (_UNDO_COMMANDS[mark.name], NAME_PREFIX + mark.parent.name, *VIRSH)
         process = await asyncio.create_subprocess_exec(
             "sh",
             "-c",
-            _TIMER,
-            "thaw",
+            _TIMER_SCRIPT,
+            "thaw",  # the script's $0
             mark,
-            *thaw,
+            *command_domain_and_virsh,
             stdin=reader,
             stdout=DEVNULL,
             stderr=DEVNULL,

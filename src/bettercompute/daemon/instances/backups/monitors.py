@@ -73,8 +73,9 @@ class StorageDaemon:
         with contextlib.suppress(ConnectionError, RuntimeError):  # it has exited, and its stderr says why
             self._process.stdin.write(json.dumps({"execute": command, "arguments": arguments}).encode() + b"\n")
         async with asyncio.timeout(_ANSWER_S):
-            while not (message := await self._read()).keys() & {"return", "error"}:
-                pass  # skip the greeting and events
+            message = await self._read()
+            while "return" not in message and "error" not in message:  # skip the greeting and events
+                message = await self._read()
         return _result_of(message)
 
     async def open(self, path: Path, *, name: str) -> None:
@@ -95,6 +96,7 @@ class StorageDaemon:
         await self.ask("blockdev-del", {"node-name": name})
 
     async def _read(self) -> dict[str, Any]:
+        """Return the next QMP message. A job's end is also kept in `_ended_jobs`, since `ask` skips events."""
         assert self._process.stdout is not None
         assert self._process.stderr is not None
         if not (line := await self._process.stdout.readline()):
@@ -134,7 +136,7 @@ async def nodes_of(monitor: Monitor, disks: Sequence[Path]) -> list[Node]:
                 "not-made", "the guest does not have this disk yet: restart the instance, and try again"
             )
         bitmaps = {
-            bitmap["name"]: bitmap["count"] if bitmap["recording"] and not bitmap.get("inconsistent") else None
+            bitmap["name"]: None if _has_missed_writes(bitmap) else bitmap["count"]
             for bitmap in found.get("dirty-bitmaps", ())
             if bitmap.get("name", "").startswith(PREFIX)
         }
@@ -149,6 +151,10 @@ async def keep_bitmaps(monitor: Monitor, nodes: Sequence[Node], *, only: str = "
         for name, changed_bytes in node.bitmaps.items():
             if changed_bytes is None or name not in (only, *also):
                 await monitor.ask("block-dirty-bitmap-remove", {"node": node.name, "name": name})
+
+
+def _has_missed_writes(bitmap: dict[str, Any]) -> bool:
+    return not bitmap["recording"] or bool(bitmap.get("inconsistent"))
 
 
 def _result_of(message: dict[str, Any]) -> Any:

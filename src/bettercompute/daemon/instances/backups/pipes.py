@@ -55,7 +55,7 @@ async def drain(programs: Sequence[Argv], take: Callable[[BinaryIO], Awaitable[_
     if not programs and source is not None:
         return await take(source)
     reader, writer = _pipe()
-    taken: list[_T] = []
+    taken: list[_T] = []  # `run_all` returns no results, so `read` leaves its result here
 
     async def read() -> None:
         taken.append(await take(reader))
@@ -134,6 +134,7 @@ async def _run(programs: Sequence[Argv], source: BinaryIO | None, sink: BinaryIO
     async with contextlib.AsyncExitStack() as stack:
         processes = []
         for position, argv in enumerate(programs, 1):
+            # Each program reads `source` and writes to `output`. `next_input` is the reading end of that pipe.
             next_input: BinaryIO | None
             output: BinaryIO | None
             if position == len(programs):
@@ -152,6 +153,11 @@ async def _run(programs: Sequence[Argv], source: BinaryIO | None, sink: BinaryIO
             processes.append(process)
             source = next_input
         errors = [stderr for _, stderr in await asyncio.gather(*(process.communicate() for process in processes))]
+    _raise_root_cause(programs, processes, errors)
+
+
+def _raise_root_cause(programs: Sequence[Argv], processes: Sequence[Process], errors: Sequence[bytes]) -> None:
+    """If programs of a pipeline have failed, raise the failure that has most likely caused the others."""
     failures = [
         ProgramFailed.of_exit(os.fspath(argv[0]), process.returncode, stderr)
         for argv, process, stderr in zip(programs, processes, errors, strict=True)

@@ -96,17 +96,18 @@ class PretendedBackups:
 
     async def settle(self, entry: messages.InstanceSpec, *, running: bool) -> None:
         """Delete, revert to or take snapshots as the spec requests. A snapshot is a copy beside each disk."""
-        # `revert_to_ms` identifies the snapshot to revert to. `taken` means that the host has already confirmed one.
         for snapshot in entry.snapshots:
             for volume_id, disk in self._disks_of(entry).items():
                 copy = _snapshot_path(disk, snapshot)
                 is_in_snapshot = volume_id in ("", *snapshot.volume_ids)
+                is_revert_target = snapshot.taken_at_ms == entry.revert_to_ms
                 if snapshot.deleted:
                     copy.unlink(missing_ok=True)
-                elif snapshot.taken_at_ms == entry.revert_to_ms and copy.exists() and not running:
-                    forget_checkpoints(disk.parent)
+                elif is_revert_target and copy.exists() and not running:
+                    forget_checkpoints(disk.parent)  # as with real disks, the next backup is a full one
                     shutil.copyfile(copy, disk)
                 elif is_in_snapshot and disk.exists() and not (snapshot.taken or copy.exists()):
+                    # This takes the snapshot. `taken` is set later, once the host has confirmed it.
                     shutil.copyfile(disk, copy)
 
 

@@ -64,6 +64,7 @@ class Pace:
         self.bits_per_second = bits_per_second
         self._lock = threading.Lock()
         self._free_at_s = 0.0
+        """When all bytes admitted so far will have passed at this rate."""
 
     def wait(self, size_bytes: int) -> None:
         """Block a request's thread, never the event loop, until so many bytes may pass."""
@@ -124,6 +125,7 @@ class Requests:
                     with contextlib.suppress(OSError):
                         connection.shutdown(socket.SHUT_RDWR)
 
+                # The thread gets a duplicate: TLS takes over its socket, and `interrupt` still needs the original.
                 return await in_thread(
                     lambda: self._exchange(connection.dup(), method, target, body, into), interrupt=interrupt
                 )
@@ -138,7 +140,7 @@ class Requests:
     ) -> Answer:
         with stream, contextlib.closing(http.client.HTTPConnection(target.host, target.port)) as client:
             stream.settimeout(_IDLE_TIMEOUT_S)
-            client.sock = stream
+            client.sock = stream  # so http.client uses the checked address, and does not connect by itself
             if target.scheme == "https" and self._tls is not None:
                 client.sock = self._tls.wrap_socket(stream, server_hostname=plain_host(target.host))
             length = {} if body is None else {"content-length": str(len(body))}
@@ -153,6 +155,7 @@ class Requests:
                 return Answer(status=response.status, headers=headers, body=self._receive(response, into))
 
     def _send_body(self, client: http.client.HTTPConnection, body: memoryview) -> bool:
+        """Send the body at the allowed rate, and return whether all of it was sent."""
         try:
             for start in range(0, len(body), _SLICE_BYTES):
                 chunk = body[start : start + _SLICE_BYTES]

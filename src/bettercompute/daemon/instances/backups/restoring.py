@@ -49,7 +49,8 @@ def room_for(chain: Chain, volume_ids: Collection[str], at_once: bool = False) -
     disks_bytes = largest_batch_bytes = 0
     for volume_id in volume_ids:
         full, *increments = (manifest.files[chain.number_of(manifest, volume_id)] for manifest in chain.manifests)
-        # Holes stay holes, so a qcow2 file may take less than its length.
+        # `used_bytes` is what the disk took at a backup, and `unpacked_bytes` the length of the backup's file (0 if it
+        # is raw). Holes stay holes, so a qcow2 file may take less than its length.
         data_bytes = peak_bytes = min(full.used_bytes, full.unpacked_bytes or full.used_bytes)
         for batch in _batches(increments, at_once=at_once):
             changed_bytes = sum(file.unpacked_bytes for file in batch)
@@ -89,8 +90,8 @@ async def make_disk(transfer: Transfer, chain: Chain, volume_id: str, target: Pa
     async def apply(batch: Sequence[messages.BackupManifest], *, with_full: bool) -> None:
         layers = [target.with_name(f"{target.name}.changes-{position}.part") for position in range(len(batch))]
         try:
-            first = [fetch(full, target)] if with_full else []
-            await run_all(*first, *map(fetch, batch, layers, strict=True))
+            full_download = [fetch(full, target)] if with_full else []
+            await run_all(*full_download, *map(fetch, batch, layers, strict=True))
             if layers:
                 await _commit(layers, target)
         finally:
@@ -108,9 +109,9 @@ async def restore_firmware_state(transfer: Transfer, chain: Chain, spec: message
     """Give a root disk the UEFI variables and the TPM of the backup. A template passes on no keys or TPM."""
     variables = await variables_of(transfer, chain)
     tpm = b"" if chain.is_template else await tpm_of(transfer, chain)
-    if variables and chain.is_template:
-        template = await asyncio.to_thread(uefi_variables.template, with_keys=spec.secure_boot)
-        variables = uefi_entries.with_boot_entries(template, of=variables)
+    if variables and chain.is_template:  # keep only its boot entries
+        fresh_variables = await asyncio.to_thread(uefi_variables.template, with_keys=spec.secure_boot)
+        variables = uefi_entries.with_boot_entries(fresh_variables, of=variables)
     # A restore may switch Secure Boot off, and must then remove its keys.
     # `kept_guest` describes the guest as it was at the time of the backup.
     had_secure_boot = chain.manifests[-1].order.kept_guest.platform.secure_boot
@@ -148,6 +149,7 @@ async def seed_of(transfer: Transfer, chain: Chain) -> bytes:
 
 
 async def _small_file(transfer: Transfer, chain: Chain, kind: str, *, bytes_max: int) -> bytes:
+    """Return the newest backup's file of this format. Empty: it has none within `bytes_max`."""
     newest = chain.manifests[-1]
     for number, file in enumerate(newest.files):
         if file.format == kind and file.unpacked_bytes <= bytes_max:
@@ -183,6 +185,7 @@ async def _unpack_raw(
     transfer: Transfer, chain: Chain, manifest: messages.BackupManifest, number: int, target: Path
 ) -> None:
     await qemu_img("create", "-f", "qcow2", target, str(manifest.files[number].disk_bytes))
+    # nbdcopy reads the raw disk from stdin, and writes it into `target` through this server, which it starts itself.
     server = ("qemu-nbd", "--format=qcow2", "--discard=unmap", "--detect-zeroes=unmap", "--cache=writeback", target)
     # Only with the flush does a failed write of the qcow2 tables fail the copy.
     await transfer.download(chain, manifest, number, ("nbdcopy", "--flush", "--", "-", "[", *server, "]"))

@@ -63,14 +63,14 @@ class HttpStore:
         sent_bytes, tail = 0, b""
         stage = f"uploading {format_size(copy.size_bytes)}"
 
-        def read() -> bytes:
+        def read_and_hash() -> bytes:
             chunk = copy.file.read(_CHUNK_BYTES)
             digest.update(chunk)
             return chunk
 
         async def chunks() -> AsyncGenerator[bytes]:
             nonlocal sent_bytes, tail
-            while chunk := await asyncio.to_thread(read):
+            while chunk := await asyncio.to_thread(read_and_hash):
                 sent_bytes += len(chunk)
                 tail = _tail_after(tail, chunk)
                 yield chunk
@@ -107,6 +107,7 @@ class HttpStore:
         headers += authorization_headers(destination.authorization)
         request = redirects.get(destination.url, headers, settings=self._settings(), name="`store_url`")
         async with request as (_, answer):
+            # `length_of` gives the whole file's length, also for a range. It is None if the server does not state it.
             if (length := length_of(answer.status_code, answer.headers)) not in (None, size_bytes):
                 raise _not_kept(f"{length:,} bytes instead of {size_bytes:,}")
             if not answer.is_success:
@@ -165,6 +166,7 @@ async def _md5_of(copy: Copy, progress: Progress) -> bytes:
 
 
 def _tail_after(tail: bytes, chunk: bytes) -> bytes:
+    """Return the last `_TAIL_BYTES` of a stream, given those before `chunk`."""
     return (tail + chunk[-_TAIL_BYTES:])[-_TAIL_BYTES:]
 
 

@@ -52,7 +52,7 @@ _T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Address:
+class _PartUrls:
     """The URLs and headers for one part. `put_url` is empty if the part may only be read."""
 
     get_url: str
@@ -186,31 +186,32 @@ class Transfer:
 
     async def _store_part(self, path: str, index: int, part: memoryview, md5: bytes) -> None:
         """Upload a part, and verify it by reading it back. A failed read does not repeat the upload."""
-        exists = await self._with_retries(partial(self._put, path, index, part, md5))
-        await self._with_retries(partial(self._read_back, path, index, part, md5, exists=exists))
+        existed = await self._with_retries(partial(self._put, path, index, part, md5))
+        await self._with_retries(partial(self._read_back, path, index, part, md5, existed=existed))
         await self._report_progress("uploading", len(part))
 
     async def _put(self, path: str, index: int, part: memoryview, md5: bytes) -> bool:
         """Upload a part. Return whether the backup storage already had a part of this name."""
-        address = await self._address(path, index)
-        condition = [("if-none-match", "*")] if address.conditional else []
-        url = address.put_url
-        if address.signs_checksums:
+        urls = await self._urls_of(path, index)
+        condition = [("if-none-match", "*")] if urls.conditional else []
+        url = urls.put_url
+        if urls.signs_checksums:
             [url] = (await self._access(f"{path}/{index}/{md5.hex()}")).put_urls
-        answer = await self._requests.put(url, [*address.headers, *condition, *checksum_header(md5).items()], part)
+        answer = await self._requests.put(url, [*urls.headers, *condition, *checksum_header(md5).items()], part)
         # 412: an earlier attempt succeeded after all, or a killed daemon has left other bytes under this name.
-        exists = answer.status == 412
-        if not (exists or answer.is_success):
+        existed = answer.status == 412
+        if not (existed or answer.is_success):
             raise _refusal("PUT", answer)
-        return exists
+        return existed
 
-    async def _read_back(self, path: str, index: int, part: memoryview, md5: bytes, *, exists: bool) -> None:
-        address = await self._address(path, index)
+    async def _read_back(self, path: str, index: int, part: memoryview, md5: bytes, *, existed: bool) -> None:
+        """Fail unless the stored part equals `part`. If it `existed` before our PUT, all of it is compared."""
+        urls = await self._urls_of(path, index)
         # Web servers ignore the checksum. Without TLS, only reading the whole part back reveals damage in transit.
-        is_protected = address.signs_checksums or address.put_url.startswith("https:")
-        tail = part if exists or not is_protected else part[-_TAIL_BYTES:]
+        is_protected = urls.signs_checksums or urls.put_url.startswith("https:")
+        tail = part if existed or not is_protected else part[-_TAIL_BYTES:]
         range_header = [("range", f"bytes={len(part) - len(tail)}-")] if len(tail) < len(part) else []
-        response = await self._requests.get(address.get_url, [*address.headers, *range_header], into=part_buffer())
+        response = await self._requests.get(urls.get_url, [*urls.headers, *range_header], into=part_buffer())
         if not response.is_success and (refusal := _refusal("GET", response)).reason != MISSING:
             raise refusal
         has_length = length_of(response.status, response.headers) in (None, len(part))
@@ -219,15 +220,15 @@ class Transfer:
         has_bytes = found_md5 == (md5 if tail is part else md5_of(tail))
         if not (response.is_success and has_length and has_bytes):
             # The other bytes under this name are from an earlier attempt, by a bcd that was killed.
-            if exists:
+            if existed:
                 raise InstanceFailed("interrupted", "the host's bcd was restarted during the upload: try again")
             fault = "it has other bytes" if response.is_success else f"status {response.status}"
             raise InstanceFailed("store-failed", not_kept(fault))
 
     async def _get(self, backup_id: str, number: int, index: int, into: memoryview) -> memoryview:
         """Download a part that is one byte shorter than the buffer."""
-        address = await self._address(f"{backup_id}/{number}", index)
-        answer = await self._requests.get(address.get_url, address.headers, into=into)
+        urls = await self._urls_of(f"{backup_id}/{number}", index)
+        answer = await self._requests.get(urls.get_url, urls.headers, into=into)
         if not answer.is_success:
             if (refusal := _refusal("GET", answer)).reason == MISSING:
                 raise Damaged(backup_id, "download-failed", "a file of the backup is missing from the backup storage")
@@ -244,7 +245,8 @@ class Transfer:
         self._transferred_bytes += size_bytes
         await self._progress(f"{stage}, {format_size(self._transferred_bytes)} so far", None)
 
-    async def _address(self, path: str, index: int) -> _Address:
+    async def _urls_of(self, path: str, index: int) -> _PartUrls:
+        """Return a part's URLs. Request a new grant if the last one is for other parts, or may expire soon."""
         offset = index % ADDRESSES_AT_ONCE
         ref = f"{path}/{index - offset}"
         grant = self._granted.get(path)
@@ -253,7 +255,7 @@ class Transfer:
         access = grant.access
         if not access.get_urls:
             raise InstanceFailed("download-failed", "the image's copy has just been replaced: the host tries again")
-        return _Address(
+        return _PartUrls(
             get_url=access.get_urls[offset],
             put_url=access.put_urls[offset] if access.put_urls else "",
             headers=authorization_headers(access.authorization),
@@ -262,6 +264,7 @@ class Transfer:
         )
 
     async def _access(self, path: str) -> messages.BackupAccess:
+        """Request URLs or keys from the control plane. A failure's message omits the secret's name."""
         try:
             return messages.BackupAccess.FromString(await self._secret(BACKUP_PREFIX + path))
         except InstanceFailed as failure:
@@ -276,7 +279,7 @@ class Transfer:
             with contextlib.suppress(ConnectionFailed, _TransientFailure):
                 return await work()
             await asyncio.sleep(pause_s)
-        return await work()
+        return await work()  # the last attempt, whose failure is raised
 
 
 def _refusal(method: str, answer: Answer) -> InstanceFailed:

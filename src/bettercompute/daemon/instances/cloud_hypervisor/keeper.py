@@ -113,7 +113,9 @@ class _Keeper:
         self._keyboard, self._terminal = os.openpty()
         tty.setraw(self._terminal)
         os.set_blocking(self._keyboard, False)
-        (output, child_output), (errors, child_errors), (events, child_events) = os.pipe(), os.pipe(), os.pipe()
+        output, child_output = os.pipe()  # the guest's serial output
+        errors, child_errors = os.pipe()
+        events, child_events = os.pipe()
         # The hypervisor's open output pipes, each with the function that handles its data.
         self._outputs = {output: self._take_serial, errors: self._take_errors, events: self._take_events}
         self._commands = commands
@@ -146,7 +148,10 @@ class _Keeper:
         code = self._hypervisor.wait()
         with self._state_lock:
             # If nobody has asked the hypervisor to end, it has failed to start, or has crashed.
-            self._state = {STARTING: FAILED, RUNNING: CRASHED}.get(self._state, self._state)
+            if self._state == STARTING:
+                self._state = FAILED
+            elif self._state == RUNNING:
+                self._state = CRASHED
             stderr = " ".join(self._last_errors.decode(errors="replace").split())
             _write_status(self._state, problem=self._problem or stderr or f"it has ended with the status {code}")
 
@@ -177,7 +182,7 @@ class _Keeper:
         killing = threading.Timer(_KILL_AFTER_S, self._hypervisor.kill)
         killing.daemon = True
         killing.start()
-        if state in (OFF, CRASHED):
+        if state in (OFF, CRASHED):  # the VM may still be running, so stop it before its hypervisor (the VMM)
             with contextlib.suppress(_Refused):
                 _call("PUT", "vm.shutdown")
         _call("PUT", "vmm.shutdown")
@@ -213,18 +218,22 @@ class _Keeper:
             with contextlib.suppress(BlockingIOError):
                 written = os.write(self._keyboard, self._to_guest)
                 self._to_guest = self._to_guest[written:]
+        self._serve_console(console, is_readable=console in readable, is_writable=console in writable)
+        if listener in readable:  # a new client displaces the old one
+            self._replace_console(self._listener.accept()[0])
+
+    def _serve_console(self, console: int, *, is_readable: bool, is_writable: bool) -> None:
+        """Send the guest's output to the console's client, and read its keys. Drop a client that has left."""
         try:
-            if console in writable:
+            if is_writable:
                 written = os.write(console, self._to_console)
                 self._to_console = self._to_console[written:]
-            if console in readable:
+            if is_readable:
                 self._to_guest = os.read(console, _CHUNK_BYTES)
                 if not self._to_guest:
                     self._replace_console(None)
         except OSError:
             self._replace_console(None)
-        if listener in readable:
-            self._replace_console(self._listener.accept()[0])
 
     def _replace_console(self, console: socket.socket | None) -> None:
         if self._console is not None:

@@ -50,6 +50,7 @@ _SCOPE: Final = (
     *("systemd-run", "--scope", "--quiet", "--collect", "--slice=machine.slice"),
     *("--property=KillSignal=SIGPWR", "--property=After=local-fs.target"),
 )
+# The keeper's other states, FAILED and OFF, mean `GuestState.OFF`.
 _STATES: Final = {
     keeper.STARTING: GuestState.RUNNING,
     keeper.RUNNING: GuestState.RUNNING,
@@ -99,7 +100,7 @@ class CloudHypervisor:
         make_folder(folder, 0o700)
         borrowed = [function for gpu in gpus for function in gpu.functions if not vfio.is_bound(root, function)]
         (folder / _BORROWED).write_text(" ".join(borrowed))
-        await vfio.take(root, borrowed)
+        await vfio.take(root, borrowed)  # binds them to vfio-pci; `stop` gives back those that the file lists
         keeper_settings = {
             "folder": str(folder),
             "serial_log": str(logs / SERIAL_LOG),
@@ -206,6 +207,7 @@ def _cpu_properties(plan: Plan) -> tuple[str, ...]:
 
 
 async def _until(condition: Callable[[], bool]) -> bool:
+    """Poll until a condition holds. Return False if it does not within `_TIMEOUT_S`."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_TIMEOUT_S):
             while not condition():  # noqa: ASYNC110 - the keeper is not our child
@@ -219,6 +221,7 @@ def _statuses() -> dict[str, _Status]:
 
 
 def _status(folder: Path) -> _Status:
+    """Return the status that the keeper has written, corrected for a keeper that died before it could update it."""
     is_alive = _is_alive(folder)  # First, because a keeper writes why its guest has ended and only then unlocks.
     try:
         written = json.loads((folder / keeper.STATUS).read_bytes())

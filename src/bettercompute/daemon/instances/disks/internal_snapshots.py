@@ -48,6 +48,7 @@ class InternalSnapshots:
                 await _undo_revert(entry, list(disks.values()))
             await _take_and_remove_snapshots(entry, disks, running=running)
         except InstanceFailed as failure:
+            # Any failure during a revert, and any error from QEMU, gets the advice on how to stop the retries.
             if not (entry.revert_to_ms or isinstance(failure, ProgramFailed)):
                 raise
             cancel_command = "revert --cancel" if entry.revert_to_ms else "snapshot --remove"
@@ -98,6 +99,7 @@ async def _remove_undo(paths: Sequence[Path]) -> None:
 
 
 async def _apply(name: str, path: Path) -> None:
+    """Revert a disk to a snapshot. Its dirty bitmaps are dropped, so its next backup is a full one."""
     await drop_bitmaps(path)
     await qemu_img("snapshot", "-a", name, without_backing(path))
 
@@ -113,8 +115,8 @@ async def _take_and_remove_snapshots(spec: messages.InstanceSpec, disks: Mapping
             if snapshot.deleted:
                 for node in included:
                     if name in node.snapshots:
-                        # The guest stands still while QEMU punches one hole after another into the file. With
-                        # `pass-discard-snapshot=off` it would not, but the host would never get that space back.
+                        # This pauses a running guest while QEMU frees the snapshot's clusters in the file. The option
+                        # `pass-discard-snapshot=off` would avoid the pause, but the host would never regain the space.
                         await monitor.ask("blockdev-snapshot-delete-internal-sync", {"device": node.name, "name": name})
                 with file_errors():
                     await asyncio.to_thread(firmware_state.remove_snapshot, paths[0], snapshot.taken_at_ms)

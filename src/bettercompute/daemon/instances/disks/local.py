@@ -124,7 +124,7 @@ class FileDisks:
         """Return the number N of the newest root disk. None: there is no root disk."""
         with file_errors():
             folder = self._folder(allocation_id)
-            return max([*_root_disks(folder), *_root_disks(folder, _ERASED)], default=None)
+            return max([*_root_disks(folder), *_erased_marks(folder)], default=None)
 
     def attached(self, entry: messages.InstanceSpec) -> tuple[Disk, ...]:
         """Return the rescue disk if there is one, the root disk, the volumes and cloud-init's disk."""
@@ -173,7 +173,7 @@ class FileDisks:
             for image, disk, disk_bytes in missing:
                 if not is_backup(image):
                     await self._image_disks.fetch(image, disk, disk_bytes=disk_bytes, secret=secret)
-                elif not _backup_file(image, disk).exists():
+                elif not _backup_file(image, disk).exists():  # a plain copy; streamed backups were restored above
                     await asyncio.to_thread(make_folder, folder)
                     await download(
                         image,
@@ -197,8 +197,8 @@ class FileDisks:
                 await asyncio.to_thread(_create_firmware_state, _root_disk(folder, entry), entry)
             for image, disk, disk_bytes in (*_missing_disks(folder, entry), *_missing_rescue(folder, entry)):
                 await self._make(image, disk, disk_bytes=disk_bytes)
-            if starts_with_empty_disk(entry):
-                await self._grow(_root_disk(folder, entry), entry.root_disk_bytes)  # before the old root is trashed
+            if starts_with_empty_disk(entry):  # create the empty root disk before the old one is trashed
+                await self._grow(_root_disk(folder, entry), entry.root_disk_bytes)
             await asyncio.to_thread(self._remove_unused_disks, folder, entry)
             # Only a new root disk must fit. Refusing to grow existing disks would leave their guest stopped, and unable
             # to migrate or shrink.
@@ -305,7 +305,8 @@ class FileDisks:
                     disk = Disk(path=source, format="qcow2", serial=volume_id[-_SERIAL_CHARS:] or "root")
                     await (write or _copy_stopped)(disk, target)
             except InstanceFailed as failure:
-                # A file that is longer than a full disk, as with snapshots, is never uploaded in place.
+                # Without space for a copy, the disk's own file can be uploaded instead. That is ruled out if the file
+                # is longer than a full disk, as with snapshots.
                 if failure.reason != "no-disk" or source.stat().st_size > file_bytes_max(disk_bytes):
                     raise
                 if write is not None:
@@ -318,7 +319,7 @@ class FileDisks:
         copy = Copy(file=file, size_bytes=size_bytes, format="qcow2", disk_bytes=disk_bytes, in_place=target == source)
         if not copy.in_place:
             with contextlib.suppress(OSError):  # if this fails, `remove_copies` removes it later
-                target.unlink()
+                target.unlink()  # `copy.file` is open, so the data stays readable
         return copy
 
     async def unfinished_copies(self) -> list[str]:
@@ -424,7 +425,7 @@ class FileDisks:
                 await work
         except InstanceFailed as failure:
             # With any reason but `restore-failed`, the control plane would offer to go back to the erased disk.
-            if _root_disks(folder, _ERASED):
+            if _erased_marks(folder):
                 raise InstanceFailed("restore-failed", f"the old disks are erased, and {failure.message}") from None
             if failure.reason == "no-disk":
                 for path in folder.glob(f"{_BACKUP_PREFIX}*"):
@@ -442,7 +443,7 @@ class FileDisks:
     ) -> None:
         """Erase the disks that a backup replaces, if that is requested, is allowed and frees enough space."""
         folder = self._folder(spec.allocation_id)
-        if _root_disks(folder, _ERASED) and not _root_disks(folder):
+        if _erased_marks(folder) and not _root_disks(folder):
             return  # an earlier attempt has erased them
         roots = list(_root_disks(folder).values())
         volumes = [_volume_path(folder, volume) for volume in spec.volumes if volume.HasField("image")]
@@ -587,9 +588,14 @@ def _backup_file(image: messages.InstanceImage, disk: Path) -> Path:
 
 
 def _root_disks(folder: Path, form: re.Pattern[str] = _ROOT) -> dict[int, Path]:
+    """Return the files `root-N.qcow2`, or those of another `form`, by N."""
     # Do not use glob: it treats an unreadable folder as empty, so the disk would seem lost.
     names = LocalFiles().names(folder)
     return {int(found[1]): folder / found[0] for found in map(form.fullmatch, names) if found}
+
+
+def _erased_marks(folder: Path) -> dict[int, Path]:
+    return _root_disks(folder, _ERASED)
 
 
 def _root_disk(folder: Path, spec: messages.InstanceSpec) -> Path:
@@ -607,7 +613,7 @@ def _newest_root_disk(folder: Path) -> Path:
 
 def _asks_for_erased_root(folder: Path, spec: messages.InstanceSpec) -> bool:
     """Return whether the root disk was erased for a restore, and the spec asks for no newer one."""
-    return not _root_disks(folder) and max(_root_disks(folder, _ERASED), default=-1) >= spec.rebuilds
+    return not _root_disks(folder) and max(_erased_marks(folder), default=-1) >= spec.rebuilds
 
 
 def _rescue_disk(folder: Path, spec: messages.InstanceSpec) -> Path:

@@ -30,7 +30,10 @@ _CLUSTER_BITS: Final = 16
 _L2_ENTRIES: Final = CLUSTER_BYTES // 8
 _REFCOUNTS_PER_BLOCK: Final = CLUSTER_BYTES // 2
 # The mask of the file offset in an L1 or L2 entry, and the entry's flags.
-_OFFSET, _ZERO, _COMPRESSED, _COPIED = (1 << 56) - 512, 1, 1 << 62, 1 << 63
+_OFFSET: Final = (1 << 56) - 512  # bits 9 to 55
+_ZERO: Final = 1
+_COMPRESSED: Final = 1 << 62
+_COPIED: Final = 1 << 63  # the refcount is exactly 1
 # Magic, version, backing file name (offset, length), cluster bits, disk size, encryption, L1 table (entries, offset),
 # refcount table (offset, clusters), snapshots (count, offset), three feature masks, refcount order, header length.
 _HEADER: Final = struct.Struct(">4sIQIIQIIQQIIQQQQII")
@@ -108,7 +111,10 @@ def _runs(tables: Sequence[list[int]]) -> Iterator[tuple[int, int, int, int]]:
     for position, table in enumerate(tables[:-1]):
         earlier_snapshots = (1 << position) - 1  # a bit mask, like `users`
         first_index = count = users = first_offset = 0
-        for index, offset in enumerate(table if any(table) else ()):
+        if not any(table):
+            continue
+        for index, offset in enumerate(table):
+            # The bit mask of the states that have this cluster at the same file offset, and so share it.
             sharers = sum(1 << bit for bit, other in enumerate(tables) if other[index] == offset) if offset else 0
             is_already_sent = sharers & earlier_snapshots != 0
             if not sharers or is_already_sent:  # no sharers: the cluster holds zeros
@@ -236,6 +242,7 @@ class Qcow2Builder:
     def _write_refcounts(self) -> tuple[int, int]:
         """Write the refcounts, and return their table's offset and size in clusters. They count their own clusters."""
         first, blocks = len(self._refcounts), 1
+        # Add refcount blocks until they cover the file so far, themselves, and the table that points to them.
         while first + blocks + _divide_up(blocks, _L2_ENTRIES) > blocks * _REFCOUNTS_PER_BLOCK:
             blocks += 1
         table_clusters = _divide_up(blocks, _L2_ENTRIES)
@@ -248,6 +255,7 @@ class Qcow2Builder:
         return (first + blocks) * CLUSTER_BYTES, table_clusters
 
     def _append(self, data: bytes, *, refcount: int = 1) -> int:
+        """Write data into new clusters at the end of the file, and return their offset."""
         offset = self._file.seek(len(self._refcounts) * CLUSTER_BYTES)
         self._file.write(data)
         self._refcounts.extend([refcount] * _divide_up(len(data), CLUSTER_BYTES))
