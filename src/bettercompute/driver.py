@@ -99,11 +99,7 @@ async def serve_async(
         raise ValueError(f"{driver.__name__} is a class: pass an object, as in {driver.__name__}()")
     if isinstance(destructive, str):
         destructive = {destructive}
-    methods = {
-        member: _Method(getattr(driver, member))
-        for member, _ in inspect.getmembers(type(driver), lambda found: callable(found) and not inspect.isclass(found))
-        if not member.startswith("_")
-    }
+    methods = _public_methods(driver)
     health = methods.pop("health", _Method(lambda: None))  # a driver without this method is always healthy
     for member in destructive:
         # A misspelt name would let the real method run without approval.
@@ -132,6 +128,12 @@ async def serve_async(
         await asyncio.Event().wait()
     finally:
         await server.close()
+
+
+def _public_methods(driver: object) -> dict[str, _Method]:
+    # Search the class, because searching the object would evaluate its properties.
+    members = inspect.getmembers(type(driver), lambda member: callable(member) and not inspect.isclass(member))
+    return {name: _Method(getattr(driver, name)) for name, _ in members if not name.startswith("_")}
 
 
 class _Method:
@@ -168,6 +170,7 @@ class _Method:
         for name, value in values.items():
             if name in self._types:
                 try:
+                    # Validate it as JSON: strict mode then accepts a string for a date or an enum, but not for an int.
                     values[name] = self._types[name].validate_json(json.dumps(value), strict=True)
                 except ValidationError as error:
                     problems += [
@@ -219,7 +222,7 @@ class _Method:
 
 @dataclass(frozen=True, slots=True)
 class _Service:
-    """The calls of `DriverPlugin`. bcd asks only for methods that the description lists."""
+    """The calls of the gRPC service `DriverPlugin`. bcd asks only for methods that the description lists."""
 
     description: messages.driver.DescribeResponse
     methods: dict[str, _Method]

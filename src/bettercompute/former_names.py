@@ -701,7 +701,7 @@ class _FormerModule:
         _add_module_getattr(module)
 
 
-class _FormerNames:
+class _FormerNamesFinder:
     """An import finder for the modules that the tables above name. Python's own finders handle all other modules."""
 
     def __init__(self) -> None:
@@ -718,6 +718,7 @@ class _FormerNames:
             # No such file exists any more, so the import gets an empty module that forwards to the new one.
             is_package = any(former.startswith(f"{relative_name}.") for former in MODULES)
             return ModuleSpec(name, _FormerModule(), is_package=is_package)  # type: ignore[arg-type] # the import system asks for no more
+        # The module exists. Let it run as usual, and then add its former names.
         execute = spec.loader.exec_module
 
         def exec_module(module: ModuleType) -> None:
@@ -736,15 +737,17 @@ def _add_module_getattr(module: ModuleType) -> None:
     relative_name = module.__name__.partition(".")[2]
 
     def find(name: str) -> Any:
+        # Python's own names, such as `__path__`, must not be forwarded. Only `import *` needs one: `__all__`.
         if name == "__all__" or not name.startswith("__"):
-            if f"{relative_name}.{name}" in MODULES:
+            former = f"{relative_name}.{name}"
+            if former in MODULES:
                 return importlib.import_module(f"{module.__name__}.{name}")
-            if f"{relative_name}.{name}" in VALUES:
-                return VALUES[f"{relative_name}.{name}"]
-            present = NAMES.get(f"{relative_name}.{name}")
+            if former in VALUES:
+                return VALUES[former]
+            present = NAMES.get(former)
             if present is not None:
-                module_name, _, name = present.rpartition(".")
-                return getattr(importlib.import_module(f"{PACKAGE}.{module_name}"), name)
+                present_module, _, present_name = present.rpartition(".")
+                return getattr(importlib.import_module(f"{PACKAGE}.{present_module}"), present_name)
             if relative_name in MODULES:
                 # The former module's name may now belong to a package, whose own submodules take precedence.
                 if hasattr(module, "__path__") and PathFinder.find_spec(f"{module.__name__}.{name}", module.__path__):
@@ -802,5 +805,5 @@ def _taking_both(function: Callable[..., Any], former: str, present: str) -> Cal
 
 def install() -> None:
     """Register the finder of former names. The package calls this when it is imported."""
-    if not any(isinstance(finder, _FormerNames) for finder in sys.meta_path):
-        sys.meta_path.insert(0, _FormerNames())  # type: ignore[arg-type] # a finder needs only find_spec
+    if not any(isinstance(finder, _FormerNamesFinder) for finder in sys.meta_path):
+        sys.meta_path.insert(0, _FormerNamesFinder())  # type: ignore[arg-type] # a finder needs only find_spec

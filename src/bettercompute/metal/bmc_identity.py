@@ -47,10 +47,8 @@ def recognize(
 ) -> str:
     """Return which identifier matches (`uuid`, `serial` or `mac`), or "" if there is nothing to compare.
 
-    A MAC address counts even if the serial differs, because a supplier's list may have another of the machine's
-    serials. BMCs omit some NICs, so a missing address proves nothing. A matching serial does not outweigh
-    a different UUID, because the nodes of a chassis may share a serial. `said` is what the BMC reports now, and `guid`
-    is the BMC's known GUID. Raises `WrongMachine` if the identifiers contradict each other.
+    `said` is what the BMC reports now, and `guid` is the BMC's known GUID. Raises `WrongMachine` if the identifiers
+    contradict each other.
     """
     uuids, their_uuids = _uuids([machine.uuid]), _uuids(said.uuids)
     serials, their_serials = _serials([machine.serial, *other_serials]), _serials(said.serials)
@@ -58,8 +56,10 @@ def recognize(
         return "uuid"
     same_serial = serials & (their_serials | _serials(said.aliases))
     host_uuid_differs = bool(uuids and their_uuids) and not said.uuids_may_be_its_own
-    if same_serial and not host_uuid_differs:
+    if same_serial and not host_uuid_differs:  # the nodes of a chassis may share a serial
         return "serial"
+    # A MAC address counts even if the serial differs: a supplier's list may have another of the machine's serials.
+    # BMCs omit some NICs, so a missing address proves nothing.
     if _mac_addresses(machine.mac_addresses) & _mac_addresses(said.mac_addresses):
         return "mac"
     if serials and their_serials and not same_serial:
@@ -90,12 +90,12 @@ def best_matches(
     by_serial = {name for name, identity in systems.items() if serials & _serials(identity.serials + identity.aliases)}
     by_address = {name for name, identity in systems.items() if addresses & _mac_addresses(identity.mac_addresses)}
     nonempty_matches = [names for names in (by_uuid, by_serial, by_address) if names]
-    return sorted(set(systems).intersection(*nonempty_matches))
+    return sorted(set(systems).intersection(*nonempty_matches))  # all systems, if no identifier matches any
 
 
 def _uuids(texts: Iterable[str]) -> set[bytes]:
     """Return each UUID in every byte order: firmware swaps the first three fields, and IPMI reverses the whole."""
-    orders: set[bytes] = set()
+    uuids: set[bytes] = set()
     for text in texts:
         digits = text.strip().strip("{}").replace("-", "")
         if not re.fullmatch("[0-9A-Fa-f]{32}", digits):
@@ -104,8 +104,8 @@ def _uuids(texts: Iterable[str]) -> set[bytes]:
         swapped = plain[3::-1] + plain[5:3:-1] + plain[7:5:-1] + plain[8:]
         spellings = {plain, swapped, plain[::-1], swapped[::-1]}
         if spellings.isdisjoint(_PLACEHOLDER_UUIDS):
-            orders |= spellings
-    return orders
+            uuids |= spellings
+    return uuids
 
 
 def _serials(texts: Iterable[str]) -> set[str]:

@@ -78,22 +78,24 @@ def cycle(order: Order, progress: Progress, seen: Seen) -> Wait | GoTo | None:
     if system is not None and system.kind is SystemKind.OWN_RAMDISK:
         # The ramdisk may have booted before our power command and been reset by it. Its session would still look
         # connected for a while, so wait.
-        unconfirmed = power_command is not None and system.predates_command and power_command.power_before != "off"
-        return Wait() if unconfirmed and waited_ms < SILENCE_MS else None
+        may_be_reset = power_command is not None and system.predates_command and power_command.power_before != "off"
+        return Wait() if may_be_reset and waited_ms < SILENCE_MS else None
     if power_command is not None:
         if power_command.state is CommandState.SUCCEEDED:
-            if waited_ms < BOOT_MS and not _has_booted_from_disk(progress, seen):
+            ramdisk_may_still_come = waited_ms < BOOT_MS and not _has_booted_from_disk(progress, seen)
+            if ramdisk_may_still_come:
                 has_unexpected_secure_boot = progress.secure_boot and not order.secure_boot
                 return Wait(SECURE_BOOT if has_unexpected_secure_boot else "")
         elif power_command.state is CommandState.CANCELLED or power_command.reason in _NOT_RETRIED:
             return None
+    # This is the first attempt, or the last one has failed or has led into no ramdisk.
     if progress.cycles >= order.reboots_max:
         return None
     runs_node = system is not None and system.kind is SystemKind.NODE
     cycling = replace(
         progress,
         cycles=progress.cycles + 1,
-        reboots=progress.reboots + 1 if runs_node else progress.reboots,
+        reboots=progress.reboots + 1 if runs_node else progress.reboots,  # counts only how often a node was taken down
         asked_boot_id="" if system is None else system.boot_id,
         override=True,
     )
@@ -117,14 +119,14 @@ def has_rested(progress: Progress) -> bool:
 
 def leaves_off(order: Order, progress: Progress) -> bool:
     """Return whether the machine is off when its workflow ends."""
-    if order.ends_off:
+    if order.ends_off:  # its switch port is moved afterwards
         return True
     if progress.cancellation:
         return progress.found_off
     if order.action in {WorkflowType.INSPECT, WorkflowType.CHECK}:
         # `stay`: the operator wants the machine to stay in the ramdisk.
         return progress.found_off and not order.stay
-    # `bmc`: the machine is restarted by its BMC.
+    # A wiped machine stays off only if it has a BMC, which can switch it on again.
     return order.action is WorkflowType.WIPE and order.bmc
 
 
@@ -137,7 +139,7 @@ def check_off(progress: Progress, seen: Seen) -> Wait | GoTo | None:
         if command is None or command.power != "on" or progress.power_checks >= _POWER_CHECKS_MAX:
             return None
         if seen.now_ms < progress.bmc_ms + progress.power_checks * _POWER_CHECK_PAUSE_MS:
-            return Wait(due=True)
+            return Wait(due=True)  # `due`: poll again soon, because no event marks the end of the pause
     return _send_to_bmc(Effect.READ_POWER, replace(progress, power_checks=progress.power_checks + 1), seen)
 
 

@@ -83,7 +83,8 @@ def disk_read_verdict(disk: str, exit_code: int, output: str, *, errors: str, ti
     check = partial(_check, disk)
     try:
         # fio prints its errors before the document.
-        [job] = json.JSONDecoder().raw_decode(output, output.index("{"))[0]["jobs"]
+        document, _ = json.JSONDecoder().raw_decode(output, output.index("{"))
+        [job] = document["jobs"]
         error, read_bytes, rate = int(job["error"]), int(job["read"]["io_bytes"]), int(job["read"]["bw_bytes"])
         read_summary = f"read {format_size(read_bytes)} at {format_size(rate)}/s" if read_bytes > 0 else ""
     except ValueError, KeyError, TypeError, OverflowError, RecursionError:
@@ -113,8 +114,10 @@ def gpu_verdict(output: str, *, errors: str, timed_out: bool, gpus: Mapping[str,
     # A (reason, message) pair if a test has failed or a required test was skipped, otherwise None.
     fault = dcgm.fault_of(report, level=DCGM_LEVEL)
     failed = [result for result in outcomes if result.test.status == "fail"]
-    if fault and not all(result.is_of_host for result in failed):
+    host_explains_failures = all(result.is_of_host for result in failed)
+    if fault and not host_explains_failures:
         return check(Outcome.FAILED, *fault)
+    # A crash may look like a fault of software. But if equal GPUs run the same test well, this GPU is to blame.
     if _are_one_model(gpus) and (crash := _lone_crash(outcomes)):
         return check(Outcome.FAILED, "diag-failed", crash)
     reported_gpus = {test.gpu for test in report.tests if test.HasField("gpu")}
@@ -149,7 +152,7 @@ def _passed_gpus(outcomes: Sequence[dcgm.Outcome]) -> Check:
     """Judge GPUs that failed no test. Warnings are reported, because DCGM also passes a test that ran only in part."""
     passed = f"DCGM's tests of level {DCGM_LEVEL} have passed"
     warned = [outcome for outcome in outcomes if outcome.test.status == "warn"]
-    # Each test gets one sentence, and those about the hardware come first.
+    # Each test gets one sentence. Warnings with a text come first, and among them those about the hardware.
     warnings: dict[str, str] = {}
     for outcome in sorted(warned, key=lambda outcome: (not outcome.test.message, outcome.is_of_host)):
         warnings.setdefault(
@@ -211,17 +214,17 @@ def log_verdict(*, before: str | None, after: str | None) -> Check:
     old = set(before.splitlines())
     new = [line for line in after.splitlines() if line not in old]
     # The firmware logs PCIe errors as "[Hardware Error]" too. They are judged below, and not as machine checks.
-    reports = _pcie_reports(new)
-    non_pcie_lines = (line for line in new if not any(number in reports for number in _APEI_REPORT.findall(line)))
+    pcie_reports = _pcie_reports(new)
+    non_pcie_lines = (line for line in new if pcie_reports.keys().isdisjoint(_APEI_REPORT.findall(line)))
     if errors := list(filter(_HARDWARE_ERROR.search, non_pcie_lines)):
         what = join_first_sentences([line.rpartition("]: ")[2][:80] for line in errors])
         return check(Outcome.FAILED, "machine-check", f"{what}: the BMC's log names the part to replace")
-    pcie = sorted({*reports.values(), *_aer_errors(new)})
-    if broken := [device for device, is_severe in pcie if is_severe]:
+    pcie_errors = sorted({*pcie_reports.values(), *_aer_errors(new)})
+    if broken := [device for device, is_severe in pcie_errors if is_severe]:
         what = f"uncorrected PCIe errors at {join_first_sentences(broken)}"
         return check(Outcome.FAILED, "pcie-errors", f"{what}: reseat or replace that card or its riser")
-    if pcie:
-        what = f"PCIe errors without harm at {join_first_sentences([device for device, _ in pcie])}"
+    if pcie_errors:
+        what = f"PCIe errors without harm at {join_first_sentences([device for device, _ in pcie_errors])}"
         return check(Outcome.WARNING, "pcie-warning", f"{what}: if they recur, reseat that card")
     return check(Outcome.OK, message="no machine check")
 

@@ -17,7 +17,7 @@ from typing import Final
 from bettercompute.delivery.commands import TERMINAL, CommandState
 from bettercompute.metal import checks
 from bettercompute.metal.checks import Check, Outcome
-from bettercompute.metal.step_types import Effect, End, Findings, GoTo, Order, Progress, Seen, Step, Wait
+from bettercompute.metal.step_types import Command, Effect, End, Findings, GoTo, Order, Progress, Seen, Step, Wait
 from bettercompute.pki.attestation import Attestation
 from bettercompute.protocol.kinds import HOUR_MS, KINDS, MACHINE_CHECK_KIND, MINUTE_MS
 from bettercompute.rollouts.workflows import WorkflowState
@@ -31,7 +31,7 @@ _GPU_MS: Final = 2 * HOUR_MS
 # A sound ramdisk may be offline for a while, as when it frees terabytes of memory.
 _SILENCE_MS: Final = 20 * MINUTE_MS
 _NO_BMC: Final = "it has no BMC, so it cannot be rented out: `better-compute machines add NAME --bmc HOST` gives it one"
-_BMC_REASONS: Final = ("bmc-", "ipmi-disabled", "machine-not-recognized", "wrong-machine")
+_BMC_REASON_PREFIXES: Final = ("bmc-", "ipmi-disabled", "machine-not-recognized", "wrong-machine")
 # The tests, in the order in which they run.
 _TEST_NAMES: Final = ("bmc", "boot-override", "ramdisk", "hardware", "console", "smart", "purge")
 _NO_TROUBLE: Final = ()  # see `_leave_ramdisk`
@@ -108,7 +108,11 @@ def wait_for_verdicts(order: Order, progress: Progress, seen: Seen, *, overdue: 
         if offline_since_ms != progress.silent_ms:  # the ramdisk has just gone offline, or has come back
             return GoTo(replace(progress, silent_ms=offline_since_ms))
         return Wait(command.stage if seen.system else "the ramdisk is not connected")
-    # The check has no result. That counts against the machine only if the command reached it and was then aborted.
+    return _leave_without_result(order, progress, seen, command)
+
+
+def _leave_without_result(order: Order, progress: Progress, seen: Seen, command: Command) -> GoTo:
+    """Give up on the check. That counts against the machine only if the command reached it and was then aborted."""
     abort_message = (
         _ABORT_MESSAGES.get(command.reason) if command.state in TERMINAL else "the machine has stopped answering"
     )
@@ -140,9 +144,9 @@ def add_verdicts_to_end(order: Order, progress: Progress, seen: Seen, end: End) 
     if progress.trouble:  # the ramdisk gave no usable verdicts; this is (reason, message)
         end = replace(end, state=WorkflowState.FAILED, reason=progress.trouble[0], message=progress.trouble[1])
         return _end_unfinished(progress, seen, end)
-    # START is the last step, so a workflow that has reached it got into the ramdisk.
-    found = progress.checks if progress.step is Step.START else _failed_boot(order, progress, end)
-    if not found:
+    reached_ramdisk = progress.step is Step.START  # the last step, which leaves the ramdisk
+    found = progress.checks if reached_ramdisk else _failed_boot(order, progress, end)
+    if not found:  # the boot has failed for a reason that is not the machine's
         return _end_unfinished(progress, seen, end)
     found = checks.carry_over_untested_failures(found, seen.earlier_checks)
     if end.state is WorkflowState.SUCCEEDED and (failure := checks.summary(found)):
@@ -182,10 +186,11 @@ def _failed_boot(order: Order, progress: Progress, end: End) -> tuple[Check, ...
     """Return verdicts for a failed boot into the ramdisk: the test to blame has failed, and later tests are skipped."""
     # `boot_step` is what the machine last fetched from the site agent. "secret" is the last file of a boot.
     if end.reason == "ramdisk-not-joined":
+        # A machine that has fetched nothing has ignored the BMC's request to boot from the network.
         name = "boot-override" if order.bmc and not progress.boot_step else "ramdisk"
     elif end.reason == "wrong-machine" and progress.boot_step == "secret":
-        name = "hardware"
-    elif progress.cycles and end.reason.startswith(_BMC_REASONS):
+        name = "hardware"  # the ramdisk has booted, so it was the ramdisk that found another serial, and not the BMC
+    elif progress.cycles and end.reason.startswith(_BMC_REASON_PREFIXES):
         name = "bmc"
     else:
         return ()

@@ -103,9 +103,10 @@ def carry_over_untested_failures(checks: Sequence[Check], earlier: Sequence[Chec
         if not was_tried_again and _key(failure) not in failed_again:
             carried_over.append(failure._replace(message=prefix + failure.message.removeprefix(prefix)))
     # A carried-over failure replaces the "skipped" verdict of its test, for the same part or for the whole machine.
-    superseded = {(check.name, subject) for check in carried_over for subject in (check.subject, "")} & untested
-    kept = [check for check in checks if _key(check) not in superseded]
     carried_over_keys = {_key(check) for check in carried_over}
+    whole_machine_keys = {(check.name, "") for check in carried_over}
+    superseded = (carried_over_keys | whole_machine_keys) & untested
+    kept = [check for check in checks if _key(check) not in superseded]
     lost = [check for check in _lost_raid_members(checks, earlier) if _key(check) not in carried_over_keys]
     return (*kept, *carried_over, *lost)
 
@@ -131,6 +132,23 @@ def _lost_raid_members(checks: Sequence[Check], earlier: Sequence[Check]) -> lis
 
     An inspection cannot detect this, because it does not see the disks behind a RAID controller.
     """
+    gone = _unreplaced_raid_members(checks, earlier)
+    has_raid_members = any(map(_is_raid_member, checks))
+    check_completed = all(check.reason not in {"not-reached", CHECK_ABORTED} for check in checks)
+    if not has_raid_members and check_completed and not failures(gone):
+        return []  # the controller is gone, or passes its disks through: the inspection shows both
+    # If this run has listed no RAID member at all, a missing disk fails only if it had failed before.
+    message = "its RAID controller no longer shows it: replace the disk, or accept that with --clear-failure"
+    return [
+        Check("smart", member.subject, Outcome.FAILED, "disk-gone", message)
+        if has_raid_members or member.outcome == Outcome.FAILED
+        else Check("smart", member.subject, Outcome.SKIPPED, "not-reached", "no disk of a RAID volume was listed")
+        for member in gone
+    ]
+
+
+def _unreplaced_raid_members(checks: Sequence[Check], earlier: Sequence[Check]) -> list[Check]:
+    """Return the earlier verdicts of the RAID member disks that `checks` lacks, and that no new disk has replaced."""
 
     def disk_id(check: Check) -> str:
         # Identify a disk without its slot, unless its subject has only a device path to go by.
@@ -145,18 +163,7 @@ def _lost_raid_members(checks: Sequence[Check], earlier: Sequence[Check]) -> lis
     for new in members_in(checks, not_in=earlier)[: len(gone)]:
         slot = new.subject.rpartition(" ")[2]
         gone.remove(next((member for member in gone if member.subject.endswith(slot)), gone[0]))
-    has_raid_members = any(map(_is_raid_member, checks))
-    check_completed = all(check.reason not in {"not-reached", CHECK_ABORTED} for check in checks)
-    if not has_raid_members and check_completed and not failures(gone):
-        return []  # the controller is gone, or passes its disks through: the inspection shows both
-    # If this run has listed no RAID member at all, a missing disk fails only if it had failed before.
-    message = "its RAID controller no longer shows it: replace the disk, or accept that with --clear-failure"
-    return [
-        Check("smart", member.subject, Outcome.FAILED, "disk-gone", message)
-        if has_raid_members or member.outcome == Outcome.FAILED
-        else Check("smart", member.subject, Outcome.SKIPPED, "not-reached", "no disk of a RAID volume was listed")
-        for member in gone
-    ]
+    return gone
 
 
 def _is_raid_member(check: Check) -> bool:

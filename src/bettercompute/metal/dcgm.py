@@ -57,9 +57,15 @@ class Verdict(IntEnum):
     """As `INSPECT`, but its customer cannot use it."""
 
 
-# The numbers are those of DCGM's dcgm_errors.h. The keys are the severities none, monitor, isolate, configuration and
-# reset. An error with the severity triage, or with no severity as in early versions of DCGM 3, is `INSPECT`.
-_BY_SEVERITY: Final = {0: Verdict.NONE, 1: Verdict.NONE, 2: Verdict.OUTAGE, 5: Verdict.SETTING, 6: Verdict.RESET}
+# The numbers below are those of DCGM's dcgm_errors.h. The severities are 0 none, 1 monitor, 2 isolate, 5 configuration
+# and 6 reset. A failure with the severity triage, or with no severity as in early versions of DCGM 3, is `INSPECT`.
+_VERDICT_BY_SEVERITY: Final = {
+    0: Verdict.NONE,
+    1: Verdict.NONE,
+    2: Verdict.OUTAGE,
+    5: Verdict.SETTING,
+    6: Verdict.RESET,
+}
 # The categories of software and of DCGM itself. A GPU that is merely busy has such errors.
 _SOFTWARE_ERROR_CATEGORIES: Final = frozenset({3, 4, 5, 6, 7, 8, 16})
 # An uncontained ECC error and a failure of NVIDIA's field test are in those categories too.
@@ -185,10 +191,10 @@ def _outcomes(report: Mapping[str, Any], serials: Mapping[int | None, str]) -> I
         for test in _objects(category.get("tests")):
             name = _text(test.get("name"), _NAME_BYTES)
             results = _results(test, name, is_software=title == _SOFTWARE_TESTS)
-            is_explained = any(errors for _, status, errors in results if status == "fail")
+            some_failure_has_errors = any(result.errors for result in results if result.status == "fail")
             for gpu, reported_status, unsorted in results:
                 errors = sorted(unsorted, key=lambda error: error.verdict, reverse=True)
-                status = _status_by_errors(reported_status, errors, is_explained=is_explained)
+                status = _status_by_errors(reported_status, errors, some_failure_has_errors=some_failure_has_errors)
                 message = _text(" ".join(error.text for error in errors), _MESSAGE_BYTES)
                 yield Outcome(
                     test=messages.DcgmTest(category=title, name=name, gpu=gpu, status=status, message=message),
@@ -202,8 +208,8 @@ def _results(test: Mapping[str, Any], name: str, *, is_software: bool) -> list[_
     """Return a test's result for each GPU, and then the one for the host, if any."""
     entries, summary = _objects(test.get("results")), _object(test.get("test_summary"))
     results = [_Result(_gpu_number(entry), _status(entry), _errors(entry, name)) for entry in entries]
-    # Only DCGM 3 has this key.
-    if any("gpu_id" in entry for entry in entries):
+    is_dcgm_3 = any("gpu_id" in entry for entry in entries)
+    if is_dcgm_3:
         return _reassign_host_errors(results, is_software=is_software)
     # DCGM 4 puts an error of the host into the summary. Later versions repeat those of the GPUs there.
     gpu_errors = {error for result in results for error in result.errors}
@@ -239,14 +245,14 @@ def _unprefixed(error: Error) -> str:
     return _GPU_PREFIX.sub("", error.text, count=1)
 
 
-def _status_by_errors(reported_status: str, errors: Sequence[Error], *, is_explained: bool) -> str:
+def _status_by_errors(reported_status: str, errors: Sequence[Error], *, some_failure_has_errors: bool) -> str:
     """Correct a GPU's status by its own errors, because many tests report the same status for all GPUs.
 
-    `is_explained` says that at least one failed result of the test comes with an error. A failed GPU that has no
-    error of its own, or only warnings, then gets "warn". `errors` are sorted with the worst first.
+    If GPU 3 has an error, all eight may read "fail". So if some failed result of the test has errors, a failed GPU
+    with none of its own, or with only warnings, gets "warn". `errors` are sorted with the worst first.
     """
     if reported_status == "fail":
-        return "warn" if is_explained and all(error.is_warning for error in errors) else "fail"
+        return "warn" if some_failure_has_errors and all(error.is_warning for error in errors) else "fail"
     if reported_status == "skip" or not errors:
         return reported_status
     return "fail" if errors[0].verdict is Verdict.OUTAGE else "warn"
@@ -292,16 +298,17 @@ def _error(warning: Mapping[str, Any], name: str, *, has_failed: bool) -> Error:
     values = (warning.get(key) for key in ("error_id", "error_severity", "error_category"))
     number, severity, category = (value if isinstance(value, int) else -1 for value in values)
     is_warning = number in _WARNINGS or (name, number) == _NOT_IDLE
-    verdict = _BY_SEVERITY.get(severity, Verdict.INSPECT if has_failed else Verdict.NONE)
+    verdict = _VERDICT_BY_SEVERITY.get(severity, Verdict.INSPECT if has_failed else Verdict.NONE)
     is_software = category in _SOFTWARE_ERROR_CATEGORIES and number not in _HARDWARE_ERRORS
-    # Whatever its severity, such an error does not condemn the GPU: it is harmless, or the kernel's log decides.
-    if verdict is not Verdict.SETTING and (is_warning or is_software or number in _LOGGED_ERRORS):
+    kernel_log_decides = number in _LOGGED_ERRORS
+    # Whatever its severity, such an error does not take the GPU out of service.
+    if verdict is not Verdict.SETTING and (is_warning or is_software or kernel_log_decides):
         verdict = Verdict.NONE
     # In its software tests, DCGM 3 names the key "warnings".
     text = _text(warning.get("warning", warning.get("warnings")), _MESSAGE_BYTES)
     is_setting = verdict is Verdict.SETTING and number != _NARROW_LINK
-    is_of_host = is_warning or is_setting or (is_software and number not in _LOGGED_ERRORS)
-    return Error(text=text, verdict=verdict, is_warning=is_warning, is_of_host=is_of_host or _NO_FABRIC in text)
+    is_of_host = is_warning or is_setting or (is_software and not kernel_log_decides) or _NO_FABRIC in text
+    return Error(text=text, verdict=verdict, is_warning=is_warning, is_of_host=is_of_host)
 
 
 def _object(value: object) -> Mapping[str, Any]:

@@ -149,8 +149,10 @@ def for_wipe(disks: Sequence[messages.Disk], wanted: Sequence[str]) -> list[mess
     fixed = built_in(disks)
     if fixed and not wanted:
         return _require_findable(disks, fixed)
-    if list(wanted) == [ALL] and (named := [*fixed, *(disk for disk in on_usb(disks) if disk.serial or disk.wwn)]):
-        return _require_findable(disks, named)
+    if list(wanted) == [ALL]:
+        identifiable_usb = [disk for disk in on_usb(disks) if disk.serial or disk.wwn]
+        if fixed or identifiable_usb:
+            return _require_findable(disks, [*fixed, *identifiable_usb])
     # Without `wanted`, the machine has no built-in disk at this point, and `_choose` refuses with that reason.
     if not wanted or list(wanted) in ([SMALLEST], [MIRROR]):
         return _choose(disks, wanted or [SMALLEST], candidates=_rule_candidates(fixed))
@@ -211,9 +213,11 @@ def _rule_candidates(disks: Sequence[messages.Disk]) -> Sequence[messages.Disk]:
 
 
 def _matches(disks: Sequence[messages.Disk], target: messages.DiskTarget) -> list[messages.Disk]:
+    """Return the disks that a target could mean. An empty serial or WWN in the target matches any."""
+    candidates = physical(disks) if target.serial or target.wwn else _nameless(disks)
     return [
         disk
-        for disk in (physical(disks) if target.serial or target.wwn else _nameless(disks))
+        for disk in candidates
         if target.serial in {"", disk.serial} and target.wwn in {"", disk.wwn} and target.size_bytes == disk.size_bytes
     ]
 
@@ -221,6 +225,7 @@ def _matches(disks: Sequence[messages.Disk], target: messages.DiskTarget) -> lis
 def _choose(
     disks: Sequence[messages.Disk], wanted: Sequence[str], *, candidates: Sequence[messages.Disk]
 ) -> list[messages.Disk]:
+    """Return the disks that `wanted` names, or the first of `candidates` (the smallest) if it is a rule."""
     count = {SMALLEST: 1, MIRROR: 2}.get(wanted[0]) if len(wanted) == 1 else None
     if count is None:  # `wanted` is no rule, but names disks
         chosen = _refuse_duplicates([disk for name in wanted for disk in _named(disks, name, 1)])
@@ -260,9 +265,9 @@ def _refuse_duplicates(chosen: list[messages.Disk]) -> list[messages.Disk]:
 def _require_findable(disks: Sequence[messages.Disk], chosen: list[messages.Disk]) -> list[messages.Disk]:
     """Return `chosen`, unless a later boot could confuse one of these disks with a disk that must not be wiped."""
     targets = list(map(target_of, chosen))
-    # A disk is safe if all disks with the same identifiers are chosen too.
+    # Unlike an image, a wipe may take disks with equal identifiers, if it takes all of them.
     unsafe = [disk for disk in chosen if len(_matches(disks, target_of(disk))) != targets.count(target_of(disk))]
-    _require_distinguishable(disks, unsafe)
+    _require_distinguishable(disks, unsafe)  # refuses the first of them, if there is any
     return chosen
 
 

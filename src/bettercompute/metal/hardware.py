@@ -38,9 +38,9 @@ def differences(before: messages.NodeInventory, now: messages.NodeInventory) -> 
 
 def new_usb_disks(before: messages.NodeInventory, now: messages.NodeInventory) -> list[str]:
     """Return a sentence for each writable USB disk that the inspection has not seen. A tenant may have used it."""
-    old, new = (
-        Counter(map(disk_choice.describe, disk_choice.on_usb(inventory.disks.disks))) for inventory in (before, now)
-    )
+    # Count them, because several USB disks may have the same description.
+    old = Counter(map(disk_choice.describe, disk_choice.on_usb(before.disks.disks)))
+    new = Counter(map(disk_choice.describe, disk_choice.on_usb(now.disks.disks)))
     return [f"USB disk {name} is new" for name in new - old]
 
 
@@ -59,6 +59,7 @@ def guard_of(hardware: messages.NodeInventory, *, workflow_id: str, mac_address:
 
 
 def _parts(hardware: messages.NodeInventory) -> dict[str, Mapping[str, str]]:
+    """Return the facts of each part, by a name that is unique within the machine."""
     seen: Counter[str] = Counter()
     parts = {}
     for name, facts in _each_part(hardware):
@@ -79,7 +80,7 @@ def _each_part(hardware: messages.NodeInventory) -> Iterator[tuple[str, Mapping[
                 f"memory module {module.locator}",
                 {"size": format_size(module.size_bytes), "serial": module.serial, "part number": module.part_number},
             )
-    # Ramdisks up to 0.3.0 do not list a drive without a namespace.
+    # Skip an NVMe drive without a namespace (size 0). Ramdisks up to 0.3.0 do not list it, so it would look new.
     for disk in (disk for disk in disk_choice.built_in(hardware.disks.disks) if disk.size_bytes):
         yield (
             f"disk {disk_choice.describe(disk)}",

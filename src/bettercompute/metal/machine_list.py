@@ -113,11 +113,12 @@ def parse_mac(text: str) -> str:
     if len(groups) == 6:  # macOS leaves out the leading zero of each byte
         groups = [group.zfill(2) if group else "" for group in groups]
     digits = "".join(groups)
+    has_equal_groups = set(map(len, groups)) in ({2}, {4}, {6}, {12})  # as in 52:54:00:12:34:56 or 5254.0012.3456
     if _EXPONENT.fullmatch(text.strip()):
         cause = _ROUNDED
     elif len(groups) == 1 and digits.isdecimal() and len(digits) < 12:
         cause = f"it has {len(digits)} digits of 12; if a spreadsheet dropped its zeros, format the column as text"
-    elif not re.fullmatch("[0-9a-f]{12}", digits) or set(map(len, groups)) not in ({2}, {4}, {6}, {12}):
+    elif not re.fullmatch("[0-9a-f]{12}", digits) or not has_equal_groups:
         cause = "write 12 hexadecimal digits, like 52:54:00:12:34:56"
     # The lowest bit of the first byte marks a multicast address.
     elif int(digits[:2], 16) & 1 or not int(digits, 16):
@@ -187,7 +188,8 @@ def _column_fields(titles: Sequence[str], renamed: Mapping[str, str]) -> list[st
             by_synonym.append("")
         else:
             name = _field_of(title)
-            fields.append("" if name in renamed.values() else name)
+            is_taken_by_renaming = name in renamed.values()
+            fields.append("" if is_taken_by_renaming else name)
             by_synonym.append(_SYNONYMS.get(key, ""))
     # A synonym such as `hostname` counts only if its field has no column yet, and no second synonym.
     for name in set(by_synonym) - {"", *fields}:
@@ -208,12 +210,17 @@ def _likely_titles(lines: Sequence[str]) -> list[str]:
         ]
         rows = [row for row in rows if sum(map(bool, row)) > 1]  # at least two filled cells
         for row in rows:
-            if (column := next((index for index, cell in enumerate(row) if _is_mac(cell)), None)) is not None:
-                # The first row with a cell in the column of the MAC address is taken for the header.
-                top = next(other for other in rows if len(other) > column and other[column])
-                titles = list(filter(None, top))
-                return titles if _MAC_TITLE.search(top[column]) and all(map(_SAFE_TITLE.fullmatch, titles)) else []
+            for column, cell in enumerate(row):
+                if _is_mac(cell):
+                    return _safe_titles(rows, mac_column=column)
     return []
+
+
+def _safe_titles(rows: Sequence[Sequence[str]], *, mac_column: int) -> list[str]:
+    """Return the cells of the first row that fills the column of MAC addresses, if they all look like titles."""
+    top = next(row for row in rows if len(row) > mac_column and row[mac_column])
+    titles = list(filter(None, top))
+    return titles if _MAC_TITLE.search(top[mac_column]) and all(map(_SAFE_TITLE.fullmatch, titles)) else []
 
 
 def _is_mac(text: str) -> bool:
@@ -291,6 +298,7 @@ def _parse_row(cells: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
 
 
 def _parse_cell(name: str, cell: str) -> str:
+    """Return the stored form of a cell of the field `name`, or raise `Refused`."""
     if name == "mac":
         # A leading apostrophe is how spreadsheets mark a cell as text.
         return parse_mac(cell.removeprefix("'"))

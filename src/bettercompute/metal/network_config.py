@@ -27,10 +27,10 @@ __all__ = ["CHARACTERS_MAX", "Template", "check_cloud_config", "parse"]
 CHARACTERS_MAX: Final = 16_384
 """The size limit of a configuration, both before and after its variables are filled in."""
 
-_NAME: Final = r"\$\{([A-Za-z_][A-Za-z0-9_-]{0,62})\}"
-_VARIABLE: Final = re.compile(_NAME)
+_VARIABLE_PATTERN: Final = r"\$\{([A-Za-z_][A-Za-z0-9_-]{0,62})\}"
+_VARIABLE: Final = re.compile(_VARIABLE_PATTERN)
 # A `${` that does not begin a valid variable.
-_MALFORMED: Final = re.compile(rf"(?!{_NAME})\$\{{[^\s}}]*\}}?")
+_MALFORMED: Final = re.compile(rf"(?!{_VARIABLE_PATTERN})\$\{{[^\s}}]*\}}?")
 _WHOLE_NUMBER: Final = re.compile("0|[1-9][0-9]{0,9}")
 _CLOUD_CONFIG: Final = re.compile(r"\s*#cloud-config\s", re.IGNORECASE)
 _TAB_INDENTATION: Final = re.compile(r"\n *\t[ \t]*\Z")
@@ -40,7 +40,7 @@ _NETWORK: Final = "the network configuration"
 _PLAIN: Final = r"(?:[^\s:]|:(?=\S)|[ \t]+(?=[^\s#:]|:\S))+"
 # The same inside [] or {}, where brackets and commas end the scalar too, except for the braces of a variable.
 _PLAIN_IN_BRACKETS: Final = (
-    rf"(?:{_NAME}|[^\s:\[\]{{}},]|:(?=[^\s\[\]{{}},])|[ \t]+(?=[^\s#:\[\]{{}},]|:[^\s\[\]{{}},]))+"
+    rf"(?:{_VARIABLE_PATTERN}|[^\s:\[\]{{}},]|:(?=[^\s\[\]{{}},])|[ \t]+(?=[^\s#:\[\]{{}},]|:[^\s\[\]{{}},]))+"
 )
 
 
@@ -57,7 +57,7 @@ class _Style(Enum):
 _PATTERNS: Final = (
     # Space, comments, the markers of documents, and the indicators of lists and mappings.
     (_Style.LAYOUT, re.compile(r"\s+|#.*|(?:^---|^\.\.\.|[-?:])(?!\S)|[\[\]{},]", re.MULTILINE)),
-    (_Style.UNQUOTABLE, re.compile(rf"!<[^\s>]*>|[&*!](?:{_NAME}|[^\s\[\]{{}},])*")),
+    (_Style.UNQUOTABLE, re.compile(rf"!<[^\s>]*>|[&*!](?:{_VARIABLE_PATTERN}|[^\s\[\]{{}},])*")),
     (_Style.DOUBLE_QUOTED, re.compile(r'"(?:[^"\\]|\\.)*"', re.DOTALL)),
     (_Style.SINGLE_QUOTED, re.compile(r"'(?:[^']|'')*'")),
 )
@@ -123,9 +123,9 @@ def _check_syntax(text: str, *, what: str) -> None:
     # (bracket, line) for each bracket that is still open.
     opened: list[tuple[str, int]] = []
     line = 1
-    follows_tab = False
+    is_tab_indented = False
     for style, chunk in _split(text, what=what):
-        if follows_tab and not opened and not chunk.startswith("#"):
+        if is_tab_indented and not opened and not chunk.startswith("#"):
             raise _refuse(f"is indented with a tab in line {line}, which YAML forbids: use spaces", what=what)
         if chunk in {"[", "{"}:
             opened.append((chunk, line))
@@ -135,7 +135,7 @@ def _check_syntax(text: str, *, what: str) -> None:
             if opened[-1][0] + chunk not in {"[]", "{}"}:
                 break  # the wrong kind of bracket: the open one is reported below
             opened.pop()
-        follows_tab = style is _Style.LAYOUT and _TAB_INDENTATION.search(chunk) is not None
+        is_tab_indented = style is _Style.LAYOUT and _TAB_INDENTATION.search(chunk) is not None
         line += chunk.count("\n")
     if opened:
         bracket, line = opened[-1]
@@ -144,25 +144,25 @@ def _check_syntax(text: str, *, what: str) -> None:
 
 def _split(text: str, *, what: str) -> Iterator[tuple[_Style, str]]:
     """Yield YAML's tokens with their styles. `mtu: 9000` gives `mtu`, `:`, a space and `9000`."""
-    position = depth = 0
+    position = bracket_depth = 0
     # A scalar continues in the lines that are indented further than `parent_column`, the column of the key or dash to
     # which it belongs. `key_column` is where the latest possible key of this line began, until a colon confirms it.
     parent_column, key_column = -1, None
     while position < len(text):
-        style, end = _next_token(text, position, in_brackets=depth > 0, parent_column=parent_column, what=what)
+        style, end = _next_token(text, position, in_brackets=bracket_depth > 0, parent_column=parent_column, what=what)
         chunk = text[position:end]
         column = position - text.rfind("\n", 0, position) - 1
         if style is not _Style.LAYOUT:
             key_column = column if key_column is None else key_column
-        elif chunk in {"-", "?", ":"} and not depth:
+        elif chunk in {"-", "?", ":"} and not bracket_depth:
             parent_column = column if key_column is None else key_column
             key_column = None
         elif "\n" in chunk:
             key_column = None
         if chunk in {"[", "{"}:
-            depth += 1
+            bracket_depth += 1
         elif chunk in {"]", "}"}:
-            depth -= 1
+            bracket_depth -= 1
         yield style, chunk
         position = end
 
@@ -178,14 +178,16 @@ def _next_token(text: str, start: int, *, in_brackets: bool, parent_column: int,
     # JSON writes a colon directly after a key in quotes.
     if in_brackets and text[start] == ":" and text[start - 1] in "\"'":
         return _Style.LAYOUT, start + 1
-    indentation = rf"\n {{{parent_column + 1}}}"
+    # What remains is a scalar without quotes. Each kind has a pattern for its first line and one for a continuation.
+    indentation = rf"\n {{{parent_column + 1}}}"  # a line break, and more spaces than the parent has
     is_block_scalar = text[start] in "|>"
     if is_block_scalar:
         first_line, next_line = ".*", rf"\n *(?=\n)|{indentation}.*"
     elif in_brackets:
         first_line, next_line = _PLAIN_IN_BRACKETS, rf"\s++(?!#){_PLAIN_IN_BRACKETS}"
     else:
-        first_line, next_line = _PLAIN, rf"(?>(?:[ \t]*+\n(?=[ \t]*\n))*)[ \t]*+{indentation} *+(?!#){_PLAIN}"
+        blank_lines = r"(?>(?:[ \t]*+\n(?=[ \t]*\n))*)"
+        first_line, next_line = _PLAIN, rf"{blank_lines}[ \t]*+{indentation} *+(?!#){_PLAIN}"
     found = re.compile(f"({first_line}|.)(?:{next_line})*").match(text, start)
     assert found is not None, "a line break is layout, and the pattern takes any other character"
     is_one_line = found.end() == found.end(1)

@@ -49,6 +49,7 @@ _GPT_ENTRY: Final = struct.Struct("<16s16sQQQ72s")  # type, id, first sector, la
 _GPT_EFI_SYSTEM: Final = bytes.fromhex("28732ac11ff8d211ba4b00a0c93ec93b")
 _GPT_BIOS_BOOT: Final = b"Hah!IdontNeedEFI"
 _GPT_LINUX_DATA: Final = bytes.fromhex("af3dc60f838472478e793d69d8477de4")
+_GPT_HEADER_BYTES_MIN: Final = 92
 _GPT_ENTRIES_BYTES_MAX: Final = MIB // 2
 _PLAUSIBLE_OFFSET_LIMIT: Final = 1 << 62
 
@@ -133,7 +134,7 @@ def has_free_entry(head: bytes) -> bool:
     """Return whether `lay_out` could add a partition to the table in an image's first MiB."""
     if not _is_protective(head):
         return any(not head[slot + _MBR_TYPE_OFFSET] for slot in _MBR_SLOTS)
-    gpt = _read_gpt(lambda offset, length: head[offset : offset + length])
+    gpt = _gpt_in(head)
     return gpt is not None and gpt.free_slot() is not None
 
 
@@ -144,7 +145,7 @@ def lay_out(head: bytes, *, image_bytes: int, disk_bytes: int, added_bytes: int,
     caller has checked that `read_table` finds a table in `head`. Raises `DiskFull` or `TableFull`.
     """
     changed = bytearray(head)
-    gpt = _read_gpt(lambda offset, length: head[offset : offset + length]) if _is_protective(head) else None
+    gpt = _gpt_in(head)
     addressable_bytes = disk_bytes if gpt else min(disk_bytes, _MBR_SECTORS_MAX * _MBR_BYTES)
     start_bytes = (addressable_bytes - MIB - added_bytes) // MIB * MIB  # the last MiB is for the backup GPT
     if start_bytes < image_bytes:
@@ -169,7 +170,7 @@ def with_large_sectors(head: bytes) -> bytes:
     No partition moves. The boot code and the BIOS boot partition are dropped, because they count in 512-byte sectors.
     Raises ValueError with the reason.
     """
-    gpt = _read_gpt(lambda offset, length: head[offset : offset + length]) if _is_protective(head) else None
+    gpt = _gpt_in(head)
     if gpt is None or gpt.sector_bytes != _MBR_BYTES:
         raise ValueError("it has no GPT")
     ratio = LARGE_SECTOR_BYTES // _MBR_BYTES
@@ -191,6 +192,7 @@ def with_large_sectors(head: bytes) -> bytes:
     struct.pack_into("<Q", header, 72, 2)  # the first sector of the entries
     struct.pack_into("<I", header, 88, zlib.crc32(entries))  # the checksum of the entries
     protective = _MBR_ENTRY.pack(0, b"\0\2\0", _PROTECTIVE, _BEYOND_CHS, 1, _MBR_SECTORS_MAX)
+    # The new MBR has no boot code, the protective entry, three free entries and the signature.
     mbr = (bytes(_MBR_SLOTS.start) + protective).ljust(_MBR_SLOTS.stop, b"\0") + b"\x55\xaa"
     sectors = (part.ljust(LARGE_SECTOR_BYTES, b"\0") for part in (mbr, _with_checksum(bytes(header))))
     return b"".join([*sectors, entries]).ljust(MIB, b"\0")
@@ -242,6 +244,11 @@ def _gpt_partitions(gpt: _Gpt) -> tuple[Partition, ...]:
     )
 
 
+def _gpt_in(head: bytes) -> _Gpt | None:
+    """Return the GPT in an image's first MiB. None: the image has only an MBR, or its GPT is damaged."""
+    return _read_gpt(lambda offset, length: head[offset : offset + length]) if _is_protective(head) else None
+
+
 def _read_gpt(read: Read) -> _Gpt | None:
     """Return the primary GPT if its checksums are right. It is in sector 1, so its offset gives the sector size."""
     for sector_bytes in (512, 4096):
@@ -251,7 +258,7 @@ def _read_gpt(read: Read) -> _Gpt | None:
         (header_bytes,) = struct.unpack_from("<I", sector, 12)
         entries_sector, count, entry_bytes, entries_crc = struct.unpack_from("<QIII", sector, 72)
         offset, length = entries_sector * sector_bytes, count * entry_bytes
-        if not 92 <= header_bytes <= sector_bytes or entry_bytes < _GPT_ENTRY.size:
+        if not _GPT_HEADER_BYTES_MIN <= header_bytes <= sector_bytes or entry_bytes < _GPT_ENTRY.size:
             continue
         if entries_sector < 2 or length > _GPT_ENTRIES_BYTES_MAX or offset + length > MIB:
             continue
@@ -273,7 +280,7 @@ def _move_gpt(head: bytearray, gpt: _Gpt, *, entry: bytes, last_sector: int) -> 
     if slot is None:
         raise TableFull
     entries = gpt.entries[:slot] + entry.ljust(gpt.entry_bytes, b"\0") + gpt.entries[slot + gpt.entry_bytes :]
-    entries_sectors = -(-len(entries) // gpt.sector_bytes)
+    entries_sectors = -(-len(entries) // gpt.sector_bytes)  # rounded up
     backup_sector = last_sector - entries_sectors
 
     def header(*, own: int, other: int, entries_sector: int) -> bytes:
@@ -290,7 +297,7 @@ def _move_gpt(head: bytearray, gpt: _Gpt, *, entry: bytes, last_sector: int) -> 
     used = [slot for slot in _MBR_SLOTS if head[slot + _MBR_TYPE_OFFSET]]
     # Extend the protective entry to the whole disk, unless the MBR is a hybrid, which has further entries.
     if len(used) == 1:
-        struct.pack_into("<I", head, used[0] + 12, min(last_sector, _MBR_SECTORS_MAX))
+        struct.pack_into("<I", head, used[0] + 12, min(last_sector, _MBR_SECTORS_MAX))  # its number of sectors
     padded = entries.ljust(entries_sectors * gpt.sector_bytes, b"\0")
     return padded + header(own=last_sector, other=1, entries_sector=backup_sector)
 

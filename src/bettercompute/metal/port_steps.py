@@ -54,7 +54,7 @@ def request_names(*, to_boot: int, to_tenant: int) -> list[str]:
 
 
 def may_be_at_boot(progress: Progress) -> bool:
-    """Return whether the workflow has sent a request to the switch, and has not moved the port back yet."""
+    """Return whether the port may be in the boot network: the switch has got a request, and no return has finished."""
     return progress.port_step not in {"", OFF, ON, _AT_TENANT}
 
 
@@ -64,7 +64,7 @@ def is_returning(progress: Progress) -> bool:
 
 
 def to_boot(order: Order, progress: Progress, seen: Seen) -> Wait | GoTo | Stuck | None:
-    """Move the port into the boot network. None: it is there."""
+    """Move the port into the boot network. None: it is there, or the order moves no port."""
     names = [*([OFF] if order.rented else []), *_requests(order, _TO_BOOT)]
     return _move(order, progress, seen, names, goal=_AT_BOOT) if order.port_requests else None
 
@@ -107,12 +107,14 @@ def _move(
 
 def _send_command(name: str, progress: Progress, seen: Seen) -> GoTo:
     tries = progress.port_tries + 1 if name == progress.port_step else 1
+    # `bmc_steps.hear` reads `awaits_bmc` and `offs`, to record whether the machine was off before its first power-off.
+    offs = progress.offs + 1 if name == OFF else progress.offs
     updated = replace(progress, port_step=name, port_tries=tries, port_ms=seen.now_ms, awaits_bmc=name in {OFF, ON})
-    # `offs` counts how often the BMC was asked to switch the machine off.
-    return GoTo(replace(updated, offs=progress.offs + (name == OFF)), (Effect.MOVE_PORT,))
+    return GoTo(replace(updated, offs=offs), (Effect.MOVE_PORT,))
 
 
 def _failure_of(order: Order, name: str, command: Command) -> Stuck | None:
+    """Judge a finished command. None: it has worked. A request that was answered may still have been refused."""
     has_failed = command.state is not CommandState.SUCCEEDED
     why = command.message or command.reason or command.state.name.lower()
     if name in {OFF, ON}:

@@ -17,6 +17,7 @@ from bettercompute.text.quoting import printable
 
 __all__: list[str] = []
 
+# Bits of smartctl's exit status.
 _EXIT_FAILING: Final = 1 << 3
 _EXIT_BELOW_THRESHOLD: Final = 1 << 4
 _EXIT_SELF_TEST: Final = 1 << 7
@@ -93,8 +94,8 @@ def read(output: str) -> Health:
     status = _number(_at(report, "smartctl", "exit_status"))
     serial = _text(report.get("serial_number"))
     passed = _at(report, "smart_status", "passed")
-    warning = _number(_at(report, "nvme_smart_health_information_log", "critical_warning"))
-    causes = _failure_causes(report, nvme_warning=warning, exit_status=status)
+    nvme_warning = _number(_at(report, "nvme_smart_health_information_log", "critical_warning"))
+    causes = _failure_causes(report, nvme_warning=nvme_warning, exit_status=status)
     # A RAID volume "passes" although it has no SMART at all.
     supported = all(_at(report, "smart_support", name) is not False for name in ("available", "enabled"))
     is_healthy = passed is True and supported
@@ -107,7 +108,7 @@ def read(output: str) -> Health:
     return Health(
         serial=serial,
         failing=", and ".join(causes),
-        only_hot=warning == _NVME_TEMPERATURE,
+        only_hot=nvme_warning == _NVME_TEMPERATURE,
         counters=_error_counters(report),
         worn_percent=_worn_percent(report),
         failed_self_test=bool(status & _EXIT_SELF_TEST),
@@ -201,7 +202,7 @@ def verdict(disk: str, health: Health) -> Check:
 
 
 def verdict_after_load(disk: str, *, before: Health, after: Health) -> Check | None:
-    """Judge what a burn-in has changed. None: nothing, or the disk never answered."""
+    """Judge what a burn-in has changed. None: nothing, or the disk reported no health before it."""
     if before.unknown:
         return None
     grown = {
@@ -234,6 +235,7 @@ def _document(output: str) -> Mapping[str, Any]:
 
 
 def _at(value: object, *keys: str) -> object:
+    """Return the value at this path of keys in nested JSON objects, or None."""
     for key in keys:
         value = value.get(key) if isinstance(value, dict) else None
     return value

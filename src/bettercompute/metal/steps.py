@@ -56,6 +56,7 @@ __all__ = ["deadline_ms", "may_cancel", "next_step"]
 _START_MS: Final = 30 * MINUTE_MS
 
 # A wipe gives these reasons before it has written a byte. Any other failure may have left a disk half written.
+# The second set is about the image, which the wipe of a deployment checks first.
 _NOTHING_WIPED: Final = frozenset(
     {"wrong-boot", "wrong-machine", "wrong-disk", "erase-not-supported"}
     | {"not-bootable", "sector-size", "duplicate-root", "too-small", "image-unavailable", "image-damaged"}
@@ -80,7 +81,8 @@ def _next_step(order: Order, progress: Progress, seen: Seen) -> Decision:
     if progress.ending:
         return _return_port(order, progress, seen)
     # `port_step` is set once the workflow has begun to move the machine's switch port into the boot network.
-    if not (seen.rented and progress.port_step):
+    owes_tenant_its_port = seen.rented and bool(progress.port_step)
+    if not owes_tenant_its_port:
         return _decide(order, progress, seen)
     # A tenant's system must not start before its port has left the boot network, so its node cannot be awaited either.
     decision = _decide(replace(order, ends_off=True, with_bcd=False), progress, seen)
@@ -172,13 +174,19 @@ def _boot(order: Order, progress: Progress, seen: Seen) -> Decision:
     reported = replace(progress, leased=True, boots=agent.boots, boot_step=agent.boot_step)
     if reported != progress:
         return GoTo(reported)
+    return _lead_into_ramdisk(order, progress, seen)
+
+
+def _lead_into_ramdisk(order: Order, progress: Progress, seen: Seen) -> Decision:
+    """Move the switch port, and restart the machine until it runs our ramdisk. The site agent serves the lease."""
+    system = seen.system
     if isinstance(moving := port_steps.to_boot(order, progress, seen), port_steps.Stuck):
         return _fail(order, progress, seen, moving.reason, moving.message)
     if moving is not None:
         return moving
     if order.bmc and (cycling := bmc_steps.cycle(order, progress, seen)) is not None:
         return cycling
-    if order.bmc and not _runs(seen, SystemKind.OWN_RAMDISK):
+    if order.bmc and not _runs(seen, SystemKind.OWN_RAMDISK):  # `cycle` has given up
         return _power_cycle_failed(order, progress, seen)
     if system is None:
         # The machine has fetched nothing from the site agent, and we have not restarted it.
@@ -227,6 +235,7 @@ def _power_cycle_failed(order: Order, progress: Progress, seen: Seen) -> End:
 
 
 def _in_ramdisk(order: Order, progress: Progress, seen: Seen, findings: Findings) -> Decision:
+    """Check the hardware that our ramdisk has reported, and begin the work that was ordered."""
     if findings.other_serial:
         message = (
             f"the machine with this MAC address has the serial {findings.other_serial}: correct the address or "
@@ -358,6 +367,7 @@ def _await_verified_success(order: Order, progress: Progress, seen: Seen) -> Dec
 
 
 def _start(order: Order, progress: Progress, seen: Seen) -> Decision:
+    """Clear the boot override, wait for the lease to end, tell the ramdisk to leave, and wait for the final state."""
     overdue = _is_overdue(order, progress, seen)
     leaves_off = bmc_steps.leaves_off(order, progress)
     if not overdue and (cleaning := bmc_steps.clean_up(progress, seen)) is not None:
@@ -373,6 +383,7 @@ def _start(order: Order, progress: Progress, seen: Seen) -> Decision:
         return Wait(due=seen.agent is not None and seen.agent.connected)
     system, command = seen.system, seen.command
     if system is None or system.kind is not SystemKind.OWN_RAMDISK:
+        # The machine is on its way to its final state. A system that has joined has yet to report where its root is.
         return Wait(due=seen.joined)
     was_told_to_leave = progress.leaving and system.boot_id == progress.asked_boot_id
     if not was_told_to_leave:
@@ -459,9 +470,10 @@ def _has_left(progress: Progress, seen: Seen) -> bool:
 
 
 def _node_is_back(order: Order, progress: Progress, seen: Seen) -> bool:
-    """Return whether a node that the workflow took down is up again."""
+    """Return whether no node is left to wait for: it is up again, stays off on purpose, or was never taken down."""
     if progress.leaving and bmc_steps.leaves_off(order, progress):
         return True
+    # After an early cancellation, the node may be connected only because our reboot command has not run yet.
     rebooting = not progress.leaving and seen.command is not None and seen.command.state not in TERMINAL
     return not progress.reboots or (_runs(seen, SystemKind.NODE) and not rebooting)
 
@@ -479,8 +491,8 @@ def _postpone_end(order: Order, progress: Progress, seen: Seen, end: End) -> Dec
     if seen.void is not None or seen.agent is None:
         reason, message = seen.void or (end.reason or "agent-forgotten", end.message or "its site agent was forgotten")
         return End(WorkflowState.FAILED, reason, f"{message}; {port_steps.EXPOSED}", end.effects)
-    ending = replace(_enter(Step.START, progress, seen), ending=(end.state, end.reason, end.message))
-    return GoTo(ending, (*end.effects, Effect.CANCEL_COMMAND))
+    postponed = replace(_enter(Step.START, progress, seen), ending=(end.state, end.reason, end.message))
+    return GoTo(postponed, (*end.effects, Effect.CANCEL_COMMAND))
 
 
 def _return_port(order: Order, progress: Progress, seen: Seen) -> Decision:
@@ -504,9 +516,11 @@ def _return_port(order: Order, progress: Progress, seen: Seen) -> Decision:
         return _port_stuck(order, progress, unfinished)
     if unfinished is not None:
         return unfinished
+    # The port is back.
     if has_failed:
         return End(WorkflowState.FAILED, reason, f"{message}; its switch port is the customer's, and it may be off")
     if state == WorkflowState.SUCCEEDED and order.action is WorkflowType.DEPLOY and order.with_bcd:
+        # `_next_step` has put off the wait for the deployed node, which could not start until now.
         if (end := _end_if_joined(order, seen)) is not None:
             return end
         return _end_overdue_start(order, progress) if overdue else Wait(due=seen.joined)

@@ -104,7 +104,7 @@ def _smallest_unit(read: Read) -> int | None:
     if btrfs:
         return int.from_bytes(read(0x10090, 4), "little")  # sectorsize
     is_unused = not any(read(0, MIB))  # all zeros, like the PowerPC boot partition in Fedora's images
-    return LARGE_SECTOR_BYTES if is_unused or read(4_086, 10) == b"SWAPSPACE2" else None
+    return LARGE_SECTOR_BYTES if is_unused or read(4_086, 10) == b"SWAPSPACE2" else None  # swap counts in pages
 
 
 def _within(read: Read, start_bytes: int) -> Read:
@@ -126,18 +126,19 @@ def _file_system_names(read: Read) -> Iterator[str]:
 def _fat_has(read: Read, path: str) -> bool:
     """Return whether a FAT file system has this path, which consists of 8.3 names."""
     boot_sector = read(0, 48).ljust(48, b"\0")
-    sector_bytes, cluster_sectors, reserved, fats, root_entries, sectors, _, fat_sectors = struct.unpack_from(
-        "<HBHBHHBH", boot_sector, 11
+    # The volume has reserved sectors, then its allocation tables (FATs), the root folder unless it is FAT32, and data.
+    sector_bytes, cluster_sectors, reserved_sectors, fat_count, root_entries, sectors, _, fat_sectors = (
+        struct.unpack_from("<HBHBHHBH", boot_sector, 11)
     )
     # The 32-bit counts apply where the 16-bit ones are 0. Only FAT32 has a `root_cluster`.
     large_sectors, large_fat_sectors, _, root_cluster = struct.unpack_from("<IIII", boot_sector, 32)
     if sector_bytes not in {512, 1024, 2048, 4096} or not cluster_sectors:
         return False
     cluster_bytes = cluster_sectors * sector_bytes
-    root_at = (reserved + fats * (fat_sectors or large_fat_sectors)) * sector_bytes
+    root_at = (reserved_sectors + fat_count * (fat_sectors or large_fat_sectors)) * sector_bytes
     data_at = root_at + root_entries * _FOLDER_ENTRY_BYTES
     clusters = ((sectors or large_sectors) * sector_bytes - data_at) // cluster_bytes
-    # The width of an entry in the allocation table: FAT32, FAT16 or FAT12.
+    # The width of an entry in the allocation table: FAT32, FAT16 or FAT12. The limit 4085 is the specification's.
     if not fat_sectors:
         bits = 32
     elif clusters >= 4085:
@@ -145,20 +146,20 @@ def _fat_has(read: Read, path: str) -> bool:
     else:
         bits = 12
 
-    def folder(cluster: int) -> bytes:
+    def read_folder(cluster: int) -> bytes:
         """Return a folder's entries by following its chain of clusters. Data clusters are numbered from 2."""
         content = b""
         while 2 <= cluster < clusters + 2 and len(content) < _FOLDER_CLUSTERS_MAX * cluster_bytes:
             content += read(data_at + (cluster - 2) * cluster_bytes, cluster_bytes).ljust(cluster_bytes, b"\0")
             # Look up the next cluster. A FAT12 entry may begin in mid-byte, and a FAT32 entry uses only 28 bits.
             byte_offset, bit_offset = divmod(cluster * bits, 8)
-            link = int.from_bytes(read(reserved * sector_bytes + byte_offset, 4), "little")
+            link = int.from_bytes(read(reserved_sectors * sector_bytes + byte_offset, 4), "little")
             mask = (1 << min(bits, 28)) - 1
             cluster = (link >> bit_offset) & mask
         return content
 
     if bits == 32:
-        content = folder(root_cluster)
+        content = read_folder(root_cluster)
     else:  # the root folder has a fixed place before the data
         root_bytes = data_at - root_at
         content = read(root_at, root_bytes).ljust(root_bytes, b"\0")
@@ -171,5 +172,6 @@ def _fat_has(read: Read, path: str) -> bool:
         if entry is None:
             return False
         # The entry's first cluster: the low 16 bits, and in FAT32 also the high 16 bits.
-        content = folder(int.from_bytes(entry[26:28] + (entry[20:22] if bits == 32 else b""), "little"))
+        first_cluster = int.from_bytes(entry[26:28] + (entry[20:22] if bits == 32 else b""), "little")
+        content = read_folder(first_cluster)
     return True

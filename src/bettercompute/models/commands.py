@@ -49,6 +49,7 @@ __all__ = [
 CommandState = Annotated[
     str, OneOf(state.name.lower() for state in commands.CommandState if state is not commands.CommandState.REJECTED)
 ]
+# `OneOf` lists the values in the OpenAPI document. It imports `module:name` only when that document is built.
 ApprovalState = Annotated[str, OneOf("store.approvers:SHOWN_STATES")]
 
 

@@ -23,6 +23,8 @@ from bettercompute.models.model import Model, OneOf
 __all__ = ["PAYLOADS"]
 
 _FINAL_STATES = [int(state) for state in CommandState if state >= CommandState.SUCCEEDED]
+# `OneOf` lists an enum's values in the OpenAPI document. `capacity.states` and `capacity.cluster_states` are the former
+# names of modules in `vms`.
 _InstanceState = Annotated[str, OneOf("capacity.states:State")]
 _BookingState = Annotated[str, OneOf("capacity.booking_states:State")]
 

@@ -2,8 +2,8 @@
 
 An instance is a customer's VM, and the guest is the system inside it. Its owner is that customer, and the provider is
 the company that runs the hosts. A plan is a product with a size, limits and a price. A shop is an external billing
-system that orders instances through this API. A booking reserves GPUs for a period; an instance that has GPUs "for
-good" has them without a booking. A host "signs" a result when it confirms it in a signed report.
+system that orders instances through this API. A booking reserves GPUs for a period, but an instance can also have GPUs
+permanently. A `...Request` is the body of a request, and a `...Shape` is a response or a part of one.
 """
 
 from __future__ import annotations
@@ -75,6 +75,7 @@ __all__ = [
     "WorkflowShape",
 ]
 
+# `OneOf` lists an enum's values in the OpenAPI document. `capacity.states` is the former name of `vms.states`.
 InstanceStateName = Annotated[str, OneOf("capacity.states:State")]
 
 _GPUS_MAX: Final = 16
@@ -84,7 +85,7 @@ _USER_CHARS_MAX: Final = 64
 # This only bounds a number to PostgreSQL's bigint. `vms.entries` checks the real range, and its errors name the option
 # and the fix.
 Number = Annotated[int, Field(ge=-MAX_BIGINT, le=MAX_BIGINT, strict=True)]
-Lines = Annotated[str, Storable]
+Lines = Annotated[str, Storable]  # a text that PostgreSQL can store, without the length limit of `Text`
 _Licences = Annotated[list[LowerText], Field(max_length=MAX_LICENCES)]
 _PlanSetting = Literal[
     "bandwidth_bits_per_second",

@@ -536,7 +536,7 @@ class BmcCommand(Model):
     """The instances, bookings and rentals that it disturbs, in one line. Empty: none."""
 
 
-_Lines = Annotated[str, Storable]
+_Lines = Annotated[str, Storable]  # a text that PostgreSQL can store, without the length limit of `Text`
 _Disks = Annotated[list[Text], Field(max_length=256)]
 
 

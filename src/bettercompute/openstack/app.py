@@ -80,7 +80,8 @@ _WITHOUT_TOKEN: Final = frozenset(
     if route in identity.router.routes
     for method in route.methods or ()
 )
-# The microversions of each service that has them. Clients ask for 3.42 before they grow an attached volume.
+# A microversion is a revision of a service's API, which a client requests in a header. These are the ones that we
+# support, oldest first. Clients ask for 3.42 before they grow an attached volume.
 _MICROVERSIONS: Final = {"compute": ("2.1",), "volume": tuple(f"3.{minor}" for minor in range(43))}
 # Terraform requests these microversions without checking what the cloud supports. They only add tags, and fields that
 # Terraform does not need.
@@ -96,6 +97,7 @@ _log = structlog.get_logger(__name__)
 
 async def serve(scope: Scope, receive: Receive, send: Send, *, native: ASGIApp, region: str) -> None:
     """Answer a request by calling `native`, our own API. The caller is authenticated before its body is read."""
+    # `sign_in` reads this state. Routes get the signed-in customer from `request.state.cloud`, which is set below.
     scope = {**scope, "state": {"native": native, "region": region}}
     # Glance's clients send a JSON Patch content type, which FastAPI does not recognise as JSON.
     if (request_headers := MutableHeaders(scope=scope)).get("content-type", "").endswith("-json-patch"):
@@ -119,7 +121,7 @@ async def serve(scope: Scope, receive: Receive, send: Send, *, native: ASGIApp, 
     except Refusal as refusal:
         await refusal.response(scope["path"])(scope, receive, send_with_microversion)
     else:
-        await _routes()(scope, receive, send_with_microversion)
+        await _fastapi_app()(scope, receive, send_with_microversion)
 
 
 def _check_microversion(request: Request, service: str) -> None:
@@ -139,7 +141,7 @@ def _check_microversion(request: Request, service: str) -> None:
 
 
 @functools.cache
-def _routes() -> FastAPI:
+def _fastapi_app() -> FastAPI:
     app = FastAPI(openapi_url=None, redirect_slashes=False)
     for part in (identity, *PARTS):
         app.include_router(part.router)

@@ -44,9 +44,12 @@ def port_of(address: AddressShape, ports: Sequence[Json]) -> Json | None:
     For an assigned address, that is the labelled port if its server has it, or else the server's first port. For an
     unassigned address, it is the labelled port if that has no server.
     """
-    candidates = [port for port in ports if port["device_id"] == (address.instance_id or "")]
-    fallback = candidates[0] if candidates and address.instance_id else None
-    return next((candidate for candidate in candidates if candidate["id"] == address.labels.get(PORT_LABEL)), fallback)
+    server_id = address.instance_id or ""  # "" selects the ports without a server
+    candidates = [port for port in ports if port["device_id"] == server_id]
+    for port in candidates:
+        if port["id"] == address.labels.get(PORT_LABEL):
+            return port
+    return candidates[0] if candidates and server_id else None
 
 
 def fixed_ip_of(port: Json) -> str | None:
@@ -57,11 +60,9 @@ def fixed_ip_of(port: Json) -> str | None:
 def find_port_by_fixed_ip(ports: Sequence[Json], fixed_ip: str | None) -> Json:
     """Return the first non-router port with this IPv4 address, or with any IPv4 address if `fixed_ip` is empty."""
     for port in ports:
-        if (
-            (port_ip := fixed_ip_of(port))
-            and (not fixed_ip or port_ip == fixed_ip)
-            and not port["device_owner"].startswith("network:")
-        ):
+        port_ip = fixed_ip_of(port)
+        has_wanted_ip = port_ip and (not fixed_ip or port_ip == fixed_ip)
+        if has_wanted_ip and not port["device_owner"].startswith("network:"):  # that prefix marks a router's port
             return port
     required = f"the IPv4 address {shown(fixed_ip)}" if fixed_ip else "an IPv4 address"
     raise refusals.invalid(f"this floating IP needs a server's port with {required}: choose another")
@@ -76,7 +77,7 @@ def check_port_has_default_route(server: InstanceShape, port: Json) -> None:
 
 
 async def associate(cloud: Cloud, address: AddressShape, port: Json) -> AddressShape:
-    """Give an address to a port, and take it from any other."""
+    """Give an address to a port, and take it from any other. If the port has no server, the address is unassigned."""
     await _assign(cloud, address, port["device_id"])
     return await relabel(cloud, address, {PORT_LABEL: port["id"]})
 
@@ -116,16 +117,16 @@ async def sync_floating_ips_with_ports(
                 await _assign(cloud, address, server_id="")
 
 
-async def add_floating_ip(cloud: Cloud, server: InstanceShape, asked: Action) -> None:
+async def add_floating_ip(cloud: Cloud, server: InstanceShape, action: Action) -> None:
     """Give an address to a server."""
-    port = find_port_by_fixed_ip(port_views.list_server_ports(cloud, server), asked.fixed_address)
+    port = find_port_by_fixed_ip(port_views.list_server_ports(cloud, server), action.fixed_address)
     check_port_has_default_route(server, port)
-    await associate(cloud, await _find_floating_ip(cloud, asked.address), port)
+    await associate(cloud, await _find_floating_ip(cloud, action.address), port)
 
 
-async def remove_floating_ip(cloud: Cloud, server: InstanceShape, asked: Action) -> None:
+async def remove_floating_ip(cloud: Cloud, server: InstanceShape, action: Action) -> None:
     """Take an address from a server."""
-    address = await _find_floating_ip(cloud, asked.address)
+    address = await _find_floating_ip(cloud, action.address)
     if address.instance_id != server.instance_id:
         raise refusals.conflict(f"the server does not have the floating IP {address.address}: name one that it has")
     await disassociate(cloud, address)

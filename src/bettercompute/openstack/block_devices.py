@@ -27,7 +27,7 @@ _FIRST_DEVICE: Final = ("vda", "/dev/vda")
 class Device(RequestBody):
     """An item of `block_device_mapping_v2`."""
 
-    # The only values that these request fields may have.
+    # `RequestBody` refuses any other value of these request fields.
     fixed: ClassVar[dict[str, tuple[Any, ...]]] = {
         "device_type": ("", "disk"),
         "disk_bus": ("", "virtio"),
@@ -55,14 +55,15 @@ async def resolve_image_and_disks(
     root = _find_root_device(devices)
     # The request may name its image directly, in the root device, or in both if they agree. Only a server that boots
     # from an existing volume needs none.
-    image_ids = {image_id, root.uuid if root and root.source_type == "image" else None} - {None, ""}
+    root_image_id = root.uuid if root and root.source_type == "image" else None
+    image_ids = {image_id, root_image_id} - {None, ""}
     boots_existing_volume = root is not None and root.source_type == "volume"
     if len(image_ids) > 1 or not (image_ids or boots_existing_volume):
         raise refusals.invalid("a server needs one image: give its id")
     image = await images.resolve_image(cloud, str(image_ids.pop())) if image_ids else None
     fields: Json = {"image": image.name if image else "", "volumes": [], "attach": []}
     for device in devices:
-        _check(device, is_root=device is root)
+        _check_device(device, is_root=device is root)
         delete_with_server = bool(device.delete_on_termination)
         if device.source_type == "image" and device.destination_type != "volume":
             # An ordinary root disk is at least as large as the flavor says.
@@ -72,7 +73,7 @@ async def resolve_image_and_disks(
             fields["boot_disk_bytes"] = device.size_bytes
         elif plan.takes_volumes:
             fields["attach"].append(
-                await _volume(cloud, device) | {"boot": device is root, "delete_with_instance": delete_with_server}
+                await _attach_item(cloud, device) | {"boot": device is root, "delete_with_instance": delete_with_server}
             )
         elif device.source_type == "blank" and delete_with_server:
             # Without a pool, a new volume is a further local disk, which cannot outlive its server.
@@ -80,7 +81,8 @@ async def resolve_image_and_disks(
         else:
             fix = "choose a flavor with shared storage, or order new volumes with delete_on_termination"
             raise refusals.invalid(f"the flavor {plan.name} has local disks, which end with their server: {fix}")
-    if image is not None and (root is None or root.source_type == "image"):
+    if image is not None and not boots_existing_volume:
+        # The root disk is an ordinary disk, a new boot volume, or the plan's if no device describes it.
         disk_bytes = fields.get("boot_disk_bytes", root.size_bytes if root else plan.disk_bytes)
         plan_with_ordered_disk = plan.model_copy(update={"disk_bytes": disk_bytes})
         images.check_fits(image, plan_with_ordered_disk)
@@ -107,13 +109,14 @@ def _find_root_device(devices: Sequence[Device]) -> Device | None:
         for device in devices
         if device.source_type == "image" or (device.source_type, device.boot_index) == ("volume", 0)
     ]
+    # An image with a `boot_index` other than 0 is meant for a further disk.
     if len(roots) > 1 or any(root.boot_index for root in roots):
         fix = "give the other devices the boot_index -1, and no image"
         raise refusals.unsupported("a second boot device, or an image on a further disk", fix)
     return next(iter(roots), None)
 
 
-def _check(device: Device, *, is_root: bool) -> None:
+def _check_device(device: Device, *, is_root: bool) -> None:
     if device.source_type == "snapshot":
         raise refusals.unsupported("snapshots of volumes", "make an image of the server, and boot from that")
     if device.source_type == "blank" and device.destination_type != "volume":
@@ -124,7 +127,7 @@ def _check(device: Device, *, is_root: bool) -> None:
         raise refusals.invalid("a new volume needs a size: give volume_size")
 
 
-async def _volume(cloud: Cloud, device: Device) -> Json:
+async def _attach_item(cloud: Cloud, device: Device) -> Json:
     """Return the item of `attach` for a device: the size of a new volume, or the id of an existing one."""
     if device.source_type != "volume":
         return {"size_bytes": device.size_bytes}

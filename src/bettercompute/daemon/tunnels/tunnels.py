@@ -166,12 +166,10 @@ class Tunnels:
         tunnel.owner = parts.owner_of(tunnel.instance) if tunnel.instance else ""
         exceeded = self._exceeded_limit(tunnel)
         tunnel.holds_slot = tunnel.holds_stream = not exceeded
+        # A tunnel over a limit runs too, but only to send the client its refusal.
+        open_request = partial(_refuse_over_limit, exceeded) if exceeded else parts.open_request
         try:
-            await tunnel.run(
-                TunnelStream(call, key),
-                parts.open_request if tunnel.holds_slot else partial(_refuse_over_limit, exceeded),
-                gone=call.wait_closed(),
-            )
+            await tunnel.run(TunnelStream(call, key), open_request, gone=call.wait_closed())
         finally:
             call.cancel()
 
@@ -187,7 +185,8 @@ class Tunnels:
 
     def _exceeded_limit(self, tunnel: _Tunnel) -> str:
         """Return the sentence for the limit that one more tunnel would exceed. Empty: no limit is reached."""
-        others = self._tunnels.values()
+        others = self._tunnels.values()  # includes `tunnel`, which holds no slot or stream yet
+        # The node itself and each of its instances have separate slots.
         open_count = sum(other.holds_slot and other.instance == tunnel.instance for other in others)
         if tunnel.instance:
             slots = TUNNELS_PER_INSTANCE_MAX
@@ -201,13 +200,13 @@ class Tunnels:
             return f"this {scope} has reached its limit of open tunnels ({slots} at most)"
         if not tunnel.instance:
             return ""
-        owners = [other.owner for other in others if other.holds_stream and other.instance]  # one for each tunnel
-        owner_count = owners.count(tunnel.owner) if tunnel.owner else 0
+        into_instances = [other for other in others if other.holds_stream and other.instance]
+        owner_count = sum(other.owner == tunnel.owner for other in into_instances) if tunnel.owner else 0
         if owner_count >= OWNER_TUNNELS_PER_NODE_MAX:
             return (
                 f"this owner has reached its limit of open tunnels on the node ({OWNER_TUNNELS_PER_NODE_MAX} at most)"
             )
-        if len(owners) >= INSTANCE_TUNNELS_PER_NODE_MAX:
+        if len(into_instances) >= INSTANCE_TUNNELS_PER_NODE_MAX:
             return (
                 f"this node has reached its limit of tunnels into instances ({INSTANCE_TUNNELS_PER_NODE_MAX} at most)"
             )
@@ -219,7 +218,7 @@ class Tunnels:
 
 
 class _TicketRejected(Exception):
-    """A refused ticket, with the reason to count."""
+    """A ticket that opens no tunnel. Unlike `TicketRefused`, it also covers a node that cannot verify any ticket."""
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(message)
@@ -247,20 +246,20 @@ class _Tunnel:
         Unlike `holds_slot`, this stays set while the client reads the last frame, because the tunnel still uses a
         stream of the node's connection.
         """
-        self._ended: asyncio.Future[TunnelReason] = asyncio.get_running_loop().create_future()
+        self._end_requested: asyncio.Future[TunnelReason] = asyncio.get_running_loop().create_future()
         self._log = log.bind(tunnel_id=ticket.tunnel_id, op=ticket.request.op, by=ticket.opened_by)
 
     def end(self, reason: TunnelReason) -> None:
         """End it from this side."""
-        if not self._ended.done():
-            self._ended.set_result(reason)
+        if not self._end_requested.done():
+            self._end_requested.set_result(reason)
 
     async def run(self, stream: TunnelStream, open_request: OpenRequest, *, gone: Coroutine[None, None, None]) -> None:
         """Run until the request ends, `gone` returns (the client has left), or `end` is called. No task remains."""
         self._log.info("a tunnel begins")
         work = asyncio.ensure_future(open_request(stream, self.ticket))
         client_gone = asyncio.ensure_future(gone)
-        waiters: set[asyncio.Future[Any]] = {work, client_gone, self._ended}
+        waiters: set[asyncio.Future[Any]] = {work, client_gone, self._end_requested}
         try:
             await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
             if not work.done():
@@ -283,7 +282,7 @@ class _Tunnel:
     async def _close(self, stream: TunnelStream, last_frame: messages.TunnelClosed) -> None:
         """Send the last frame and wait for the client to read it. After `end`, wait at most `CLOSE_TIMEOUT_S`."""
         closing = asyncio.create_task(stream.close(last_frame))
-        waiters: set[asyncio.Future[Any]] = {closing, self._ended}
+        waiters: set[asyncio.Future[Any]] = {closing, self._end_requested}
         try:
             await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
             async with asyncio.timeout(CLOSE_TIMEOUT_S):
@@ -293,7 +292,7 @@ class _Tunnel:
 
     def _last_frame(self, work: asyncio.Future[messages.TunnelClosed]) -> messages.TunnelClosed:
         if work.cancelled():
-            reason = self._ended.result() if self._ended.done() else TunnelReason.CLIENT_GONE
+            reason = self._end_requested.result() if self._end_requested.done() else TunnelReason.CLIENT_GONE
             return _failure_frame(reason, _END_TEXTS[reason])
         error = work.exception()
         if error is None:

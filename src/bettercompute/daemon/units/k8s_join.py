@@ -96,7 +96,8 @@ class KubernetesJoin:
         if not _TOKEN.fullmatch(token):
             raise SectionFailed("bad-secret", f"the secret is not a bootstrap token: {fix}")
         token_hash = hashlib.sha256(f"{settings.api_server} {token}".encode()).digest()
-        if token_hash != self._refused_token_hash:
+        was_refused_before = token_hash == self._refused_token_hash
+        if not was_refused_before:
             if await self._join(kubeadm, settings, token=token):
                 return
             self._refused_token_hash = token_hash
@@ -109,10 +110,14 @@ class KubernetesJoin:
         return min(PAUSE_S_MIN * max(failures, 1), PAUSE_S_MAX)
 
     def _clean_up(self, join: _UnfinishedJoin) -> None:
-        """Remove what a failed join has left, unless the kubelet may run pods or somebody else has begun a join."""
+        """Remove what a failed join has left, unless the kubelet may run pods or somebody else has begun a join.
+
+        Raises `SectionFailed` if the failed join got as far as a certificate, because only an operator may undo that.
+        """
         if self._has_another_join_begun(join):
             return
-        if not (self._parts.root / KUBELET_CONFIG).exists() or self._lacks_certificate():
+        cannot_run_pods = not (self._parts.root / KUBELET_CONFIG).exists() or self._lacks_certificate()
+        if cannot_run_pods:
             for name in join.own_files:
                 (self._parts.root / name).unlink(missing_ok=True)
             return
@@ -158,7 +163,7 @@ class KubernetesJoin:
             certificate_ns=self._mtime_ns(_KUBELET_CERTIFICATE),
         )
 
-    def _after_failure(self, join: _UnfinishedJoin, *, error: str) -> _UnfinishedJoin:
+    def _with_failure(self, join: _UnfinishedJoin, *, error: str) -> _UnfinishedJoin:
         certificate_ns, authority_ns = self._mtime_ns(_KUBELET_CERTIFICATE), self._mtime_ns(CLUSTER_CA)
         return replace(join, error=error, certificate_ns=certificate_ns, authority_ns=authority_ns)
 
@@ -169,6 +174,7 @@ class KubernetesJoin:
         self._unfinished = join
 
     def _is_member(self, settings: messages.KubernetesJoin) -> bool:
+        """Return whether the host has joined. Raises `SectionFailed` after half a join, or in another cluster."""
         try:
             (self._parts.root / KUBELET_CONFIG).stat()
         except FileNotFoundError:
@@ -193,7 +199,7 @@ class KubernetesJoin:
         return True
 
     async def _join(self, kubeadm: str, settings: messages.KubernetesJoin, *, token: str) -> bool:
-        """Return whether the cluster has accepted the token."""
+        """Run `kubeadm join`. False: the token is refused for good. Any other failure raises `SectionFailed`."""
         version_match = _VERSION.match((await self._run(kubeadm, "version", "-o", "short")).stdout)
         # A kubeadm whose version cannot be read gets the newer configuration format.
         version = (int(version_match[1]), int(version_match[2])) if version_match else V1BETA4_SINCE
@@ -210,7 +216,7 @@ class KubernetesJoin:
         error = f"kubeadm {ending}: {stderr}"
         # kubeadm may wait for minutes in its first phase. Files that appear meanwhile are somebody else's.
         has_written = _NOTHING_WRITTEN not in outcome.stderr
-        unfinished = await asyncio.to_thread(self._after_failure, join, error=error) if has_written else None
+        unfinished = await asyncio.to_thread(self._with_failure, join, error=error) if has_written else None
         await self._store_unfinished(unfinished)
         if _TOKEN_REFUSED.search(outcome.stderr):
             return False

@@ -31,7 +31,7 @@ TIMEOUT_S: Final = 10.0
 METRICS_PATH: Final = "/v1/metrics"
 
 # The destinations allowed for log uploads, plus loopback and plain HTTP: a collector often runs on the host itself.
-_ALLOWED: Final = LogsSettings(allow_http=True, allow_networks=("127.0.0.0/8", "::1/128"))
+_ALLOWED_DESTINATIONS: Final = LogsSettings(allow_http=True, allow_networks=("127.0.0.0/8", "::1/128"))
 _UNAUTHORISED: Final = frozenset({401, 403})
 _OVERLOADED: Final = frozenset({429, 503})
 _PROTOBUF: Final = "application/x-protobuf"
@@ -59,7 +59,7 @@ class Telemetry:
         self._headers_for: messages.HostTelemetry | None = None
         """The settings that `_headers` was fetched for. The cache keeps exports going without the control plane."""
         self._requested_pause_s: float | None = None
-        """The least pause after the last export. None: there is none, and a retry need not wait a whole interval."""
+        """The receiver's request to slow down. If set, even to 0, a retry waits at least the configured interval."""
 
     async def apply(self, host: messages.HostSection) -> None:
         """Send the current metrics."""
@@ -74,13 +74,13 @@ class Telemetry:
             rejected, why = rejection(answer.body)
             if rejected:
                 self._requested_pause_s = 0  # no early retry: wait the whole interval
-                raise SectionFailed("receiver-refused", f"{url} rejected {rejected} points{self._quote(why)}")
+                raise SectionFailed("receiver-refused", f"{url} rejected {rejected} points{self._masked_suffix(why)}")
             return
         if answer.status in _UNAUTHORISED:
             self._headers_for = None  # the secret may have been replaced
         if answer.status in _OVERLOADED:
             self._requested_pause_s = parse_retry_after_s(answer.retry_after, now_ms=self._parts.world.clock.now_ms())
-        why = self._quote(status_message(answer.body))
+        why = self._masked_suffix(status_message(answer.body))
         raise SectionFailed("receiver-refused", f"{url} answered with status {answer.status}{why}")
 
     def pause_s(self, host: messages.HostSection, *, failures: int) -> float:
@@ -93,9 +93,10 @@ class Telemetry:
             return max(interval_s, self._requested_pause_s)
         return min(interval_s, INTERVAL_S) if failures else interval_s
 
-    def _quote(self, message: str) -> str:
+    def _masked_suffix(self, message: str) -> str:
         """Return the receiver's message as the end of a sentence. Mask our API keys, which it may quote."""
-        for word in sorted(" ".join(self._headers.values()).split(), key=len, reverse=True):
+        secret_words = " ".join(self._headers.values()).split()  # `Bearer KEY` may be quoted without `Bearer`
+        for word in sorted(secret_words, key=len, reverse=True):  # longest first: one may contain another
             if len(word) >= _SECRET_CHARS_MIN:
                 message = message.replace(word, "***")
         return f": {message[:_MESSAGE_CHARS_MAX]!a}" if message else ""
@@ -103,7 +104,8 @@ class Telemetry:
     async def _post(self, url: str, body: bytes) -> _Response:
         try:
             async with asyncio.timeout(TIMEOUT_S):
-                target = await upload.resolve_target(url, (), settings=_ALLOWED)
+                # Log uploads already have the client that we need: it refuses forbidden addresses.
+                target = await upload.resolve_target(url, (), settings=_ALLOWED_DESTINATIONS)
                 headers = {**self._headers, "content-type": _PROTOBUF, "accept-encoding": "identity"}
                 async with upload.request(
                     "POST",
