@@ -60,7 +60,7 @@ class Launch:
     installed_command: Sequence[str] = ()
     """The original `command`. Set only by `daemon.guard`, which replaces `command` by a program that just exits."""
     failed_release: str = ""
-    """The folder of a release that does not start. This process runs in its place."""
+    """The folder of a release that does not start, so that `daemon.guard` runs this process in its place."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,9 +111,9 @@ def launch(arguments: Sequence[str]) -> Launch:
         return installed
     trial = switch.trial
     now_ms = SystemClock().now_ms()
-    # `_execute` returns only if the release is "" (the installed `bcd`) or cannot be executed.
+    # Each `_exec_release` below returns only if the release is "" (the installed `bcd`) or cannot be executed.
     if trial is None:
-        _execute(folder, replace(installed, release=switch.release), arguments)
+        _exec_release(folder, replace(installed, release=switch.release), arguments)
         return installed
     left_ms = trial.left_ms(now_ms)
     is_daemon = command in ("node", "site")
@@ -122,9 +122,9 @@ def launch(arguments: Sequence[str]) -> Launch:
         # Do not start the release if the count of starts cannot be stored: it would be retried for ever.
         with contextlib.suppress(OSError):
             write_switch(folder, replace(switch, trial=replace(trial, starts=trial.starts + 1)))
-            _execute(folder, replace(installed, release=switch.release, trial=True), arguments, left_ms=left_ms)
+            _exec_release(folder, replace(installed, release=switch.release, trial=True), arguments, left_ms=left_ms)
     # The previous version runs if the trial has failed, and for every command but the daemons `node` and `site`.
-    _execute(folder, replace(installed, release=switch.before), arguments)
+    _exec_release(folder, replace(installed, release=switch.before), arguments)
     return installed
 
 
@@ -176,13 +176,13 @@ def write_switch(folder: Path, switch: Switch) -> None:
     replace_file(LocalFiles(), folder / SWITCH_FILE, json.dumps(asdict(switch), indent=2).encode())
 
 
-def _execute(folder: Path, launched: Launch, arguments: Sequence[str], *, left_ms: int = 0) -> None:
+def _exec_release(folder: Path, launched: Launch, arguments: Sequence[str], *, left_ms: int = 0) -> None:
     """Execute a release in place of this process. Return only if no release is named, or the exec fails."""
     if not launched.release:
         return
     program = str(folder / launched.release / "bin/bcd")
     handover = json.dumps({"pid": os.getpid(), **asdict(launched), "folder": str(folder)})
-    if left_ms:
+    if left_ms:  # only a release on trial has a time limit
         # This timer survives exec. It ends a release that hangs or never gets a session.
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGALRM})

@@ -102,7 +102,7 @@ class LogSpool:
             self._write_line(size, (source.read(min(LINE_MAX_BYTES, rest)) for rest in remaining_sizes))
 
     def _write_line(self, size: int, chunks: Iterable[bytes]) -> None:
-        separator = b"\n" if self._missing_newline else b""
+        separator = b"\n" if self._missing_newline else b""  # the previous file may have ended in mid-line
         if self.read_bytes + len(separator) + size > self.limit_bytes:
             self.truncated = True
             return
@@ -137,7 +137,9 @@ class LastLines:
     """Set by another thread to stop the reading."""
     _size_bytes: int = 0
     _line_cut: bool = False
+    """Whether a single line was longer than `limit_bytes`."""
     _lines_left_out: bool = False
+    """Whether `limit_bytes` has excluded older lines. That matters only if fewer than `lines_max` are kept."""
 
     @property
     def truncated(self) -> bool:
@@ -163,6 +165,7 @@ class LastLines:
         """Go to the first whole line in the last `limit_bytes` of the file."""
         file_bytes = source.seek(0, os.SEEK_END)
         if file_bytes > self.limit_bytes:
+            # Begin one byte early, so that a line that starts exactly at the limit is not taken for a partial one.
             source.seek(-self.limit_bytes - 1, os.SEEK_END)
             source.readline(self.limit_bytes)  # drops the partial line
             self._lines_left_out = True

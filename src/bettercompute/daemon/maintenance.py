@@ -77,11 +77,7 @@ async def join_here(request: JoinRequest) -> Rejoined:
     config = request.config
     if not request.rejoin:
         existing = await asyncio.to_thread(_existing_identity, request)
-        # `BOTH`: the machine id and the DMI UUID both differ from those that the identity was issued for.
-        if (
-            existing is not None
-            and existing.machine_change(machine.read_machine(HostRoot.live())) is MachineChange.BOTH
-        ):
+        if existing is not None and _is_from_another_machine(existing):
             log.warning(
                 "this disk was copied from another machine: this machine joins as a new node",
                 copy_of=existing.record.node_id,
@@ -113,6 +109,11 @@ async def join_here(request: JoinRequest) -> Rejoined:
         )
         return await asyncio.to_thread(control.ask, config.state_dir, handover)
     return rejoined(identity)
+
+
+def _is_from_another_machine(identity: LoadedIdentity) -> bool:
+    """Return whether the machine id and the DMI UUID both differ from those that the identity was issued for."""
+    return identity.machine_change(machine.read_machine(HostRoot.live())) is MachineChange.BOTH
 
 
 def _existing_identity(request: JoinRequest) -> LoadedIdentity | None:

@@ -39,6 +39,7 @@ CONNECTIONS_PER_ADDRESS_MAX: Final = 32
 # From <linux/in.h>. A Python that was built for an old C library has no name for it.
 IP_FREEBIND: Final = 15
 
+# The control plane's reason for refusing a token -> the HTTP status, and the fix to show.
 _REFUSALS: Final[Mapping[str, tuple[HTTPStatus, str]]] = MappingProxyType(
     {
         "audience": (HTTPStatus.BAD_REQUEST, "ask for one of the audiences under [identity] of the control plane"),
@@ -107,7 +108,7 @@ class MetadataService:
         connection = h11.Connection(h11.SERVER, max_incomplete_event_size=REQUEST_BYTES_MAX)
         self._connection_counts[address] += 1
         try:
-            async with asyncio.timeout(2 * REQUEST_TIMEOUT_S):
+            async with asyncio.timeout(2 * REQUEST_TIMEOUT_S):  # `_read` may use half; the rest is for the answer
                 request = await _read(connection, reader)
                 if request is not None:
                     answer = await self._answer(request, address=address)
@@ -144,7 +145,7 @@ class MetadataService:
 
 
 class MetadataPart:
-    """The service as an optional part of the node. It keeps its first address until bcd restarts."""
+    """The service as an `optional.OptionalPart` of the node. It keeps its first address until bcd restarts."""
 
     def __init__(self, service: MetadataService) -> None:
         self._service = service

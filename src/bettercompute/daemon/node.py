@@ -9,10 +9,7 @@ imported only on nodes that use them.
 
 The *journal* is the node's local database of commands and events. The *spec* is the desired state that the control
 plane sends, and a *unit* applies one `host.NAME` section of it. *Hello* is the node's first message of a session. A
-*statement* is a report that the node signs. `self.driver` runs the session's state machine; it is unrelated to the
-*drivers*, which are plug-ins. `self.identity.present` is the current identity, which a renewal replaces.
-`self.spec.desired.held` has the generations and the hash of the node's current spec. A part's *offer* is the
-capabilities and drivers that it adds to Hello.
+*statement* is a report that the node signs. A part's *offer* is the capabilities and drivers that it adds to Hello.
 """
 
 from __future__ import annotations
@@ -174,6 +171,7 @@ class NodeRuntime:
         self._boot_id = boot_id
         documents = journal.contents.documents
         clock = parts.world.clock
+        # `self.identity.present` is the current identity. A renewal replaces it, so callbacks read it on each call.
         self.identity = IdentityRotator(
             identity,
             IdentityParts(
@@ -213,7 +211,7 @@ class NodeRuntime:
         self.link.on_serving_ca = self._store_serving_ca
         self.connection = ConnectionStatus(since_ms=clock.now_ms())
         # `start` makes the attributes that are only declared here.
-        self.driver: Driver
+        self.driver: Driver  # runs the session's state machine; unrelated to `_drivers`, which are plug-ins
         self.executor: Executor
         self.secrets: SecretClient
         self.tokens: WorkloadTokenClient
@@ -249,8 +247,8 @@ class NodeRuntime:
         # `space` names the boot and the pid namespace within which process ids are unique.
         space = process_space(self._boot_id)
         ended_processes = await self._end_leftover_programs(space)
-        name = self.identity.present.node.spiffe_id
-        await owner.ensure_owner(self._journal, name=name, new_journal_id=self._parts.world.ids.uuid7)
+        spiffe_id = self.identity.present.node.spiffe_id
+        await owner.ensure_owner(self._journal, name=spiffe_id, new_journal_id=self._parts.world.ids.uuid7)
         await self._optional.start(self._parts.config.value, early_only=True)
         first_collection = asyncio.create_task(self.inventory.collect(), name="first inventory")
         await asyncio.wait({first_collection}, timeout=FIRST_COLLECTION_S)
@@ -293,7 +291,7 @@ class NodeRuntime:
         await self._status_server.start()
         await self._optional.start(self._parts.config.value)
         self._record_start(ended_processes=ended_processes)
-        rotation = self.identity.keep(driver=self.driver, stream=stream, link=self.link)
+        keep_identity_valid = self.identity.keep(driver=self.driver, stream=stream, link=self.link)
         self._tasks = [
             asyncio.create_task(self.driver.run(first_effects, effects), name="session"),
             asyncio.create_task(
@@ -302,7 +300,7 @@ class NodeRuntime:
             asyncio.create_task(self.spec.report_regularly(reporter.report_soon), name="status"),
             asyncio.create_task(self.spec.desired.run(), name="desired state"),
             asyncio.create_task(reporter.run(), name="reports"),
-            asyncio.create_task(rotation, name="identity"),
+            asyncio.create_task(keep_identity_valid, name="identity"),
             asyncio.create_task(self._follow_config(), name="configuration"),
             asyncio.create_task(prune_regularly(self._state_dir, self._parts.world), name="old output"),
         ]
@@ -549,16 +547,18 @@ class NodeRuntime:
             gateway_heard_ms=lambda: self.link.last_heard_ms if self.connection.state == "connected" else None,
         )
 
-        def problem() -> SectionFailed | None:
-            if not part.hosts:  # the node cannot host instances
+        def why_section_fails() -> SectionFailed | None:
+            has_runtime = part.hosts
+            if not has_runtime:
                 return SectionFailed("no-runtime", "this node has no runtime: set `[instances] runtime`")
             unsigned = SectionFailed("unsigned", "instances require a signed spec: set `pki.command_signing`")
             return None if self.spec.desired.signed else unsigned
 
-        self.spec.host_instances(part.spec_changed, problem)
+        self.spec.host_instances(part.spec_changed, why_section_fails)
         return part
 
     def _hosting(self, config: DaemonConfig) -> Hosting | None:
+        """Return what runs instances under this configuration, or None if the node must not or cannot run any."""
         if self.identity.present.record.role == ROLE_STORAGE:
             return None  # a guest that escaped its VM would control the whole cluster
         if self._parts.instance_host is not None:
@@ -655,7 +655,8 @@ class NodeRuntime:
         session_ms = session_clock.session_time(clock, now_ms=host_clock.monotonic_ms())
         # Until this process has had a session, the session clock lags by the time that bcd was down. The host's clock
         # is then a lower bound, so that an expired lease does not become valid again.
-        return session_ms if clock.session_ms is not None else max(session_ms, host_clock.now_ms())
+        has_had_session = clock.session_ms is not None
+        return session_ms if has_had_session else max(session_ms, host_clock.now_ms())
 
     def _make_site(self) -> OptionalPart:
         from bettercompute.daemon.site.part import SiteDependencies, SitePart
@@ -796,7 +797,7 @@ class NodeRuntime:
     def _advertised(self) -> Advertised:
         """Return what the node announces in Hello, the first message of its next session."""
         sections = self.inventory.sections
-        spec = self.spec.desired.held
+        spec = self.spec.desired.held  # the generations and the hash of the current spec
         config = self._parts.config.value
         names = [
             *capabilities(sections, config.reboot, by_websocket=bool(config.websocket.url)),
@@ -852,6 +853,7 @@ class NodeRuntime:
         from bettercompute.daemon.units.unit import UnitParts
 
         async def record_program(write: Write) -> None:
+            """Write a program's start (`NoteProcess`) or end to the journal, and track whether the unit is busy."""
             if isinstance(write, NoteProcess):
                 self._busy_units.add(name)
             else:

@@ -84,6 +84,7 @@ class Releases:
         self.switched = asyncio.Event()
         """Set when the daemon must end, so that the release in `switch.json` runs."""
         self._clock = clock
+        # The rollback target of the next upgrade: this release, or its guarded copy once `_commit` has made one.
         self._release = started.release
         self._installed_command = started.installed_command or started.command
 
@@ -187,21 +188,23 @@ class Releases:
                 ),
             ),
         )
-        signal.setitimer(signal.ITIMER_REAL, END_WITHIN_S)
+        signal.setitimer(signal.ITIMER_REAL, END_WITHIN_S)  # its SIGALRM kills a daemon whose shutdown hangs
         self.switched.set()
 
     async def complete_trial(self, *, holds: Callable[[], bool], why_not: Callable[[], str], for_s: float) -> None:
         """Keep the release once `holds` (a live session) stays true for `for_s`. While false, record `why_not`."""
-        since_ms = None
+        live_since_ms = None
         last_reason = ""
         while True:
             await asyncio.sleep(_POLL_S)
             if holds():
-                since_ms = self._clock.monotonic_ms() if since_ms is None else since_ms
-                if self._clock.monotonic_ms() - since_ms >= for_s * 1000 and await asyncio.to_thread(self._commit):
+                if live_since_ms is None:
+                    live_since_ms = self._clock.monotonic_ms()
+                is_stable = self._clock.monotonic_ms() - live_since_ms >= for_s * 1000
+                if is_stable and await asyncio.to_thread(self._commit):
                     return
             else:
-                since_ms = None
+                live_since_ms = None
                 if (why := why_not()) and why != last_reason:
                     last_reason = why
                     launcher.note_error(self.started, f"no session: {why}")
@@ -211,7 +214,8 @@ class Releases:
         switch = launcher.read_switch(self.folder)
         if switch is None:
             return False
-        if not self.started.installed_command:  # only a guard sets it, so this release has no guard
+        has_guard = bool(self.started.installed_command)  # only a guard sets this field
+        if not has_guard:
             switch = replace(switch, release=self._guarded_copy())
         try:
             launcher.write_switch(self.folder, replace(switch, trial=None))
@@ -258,7 +262,7 @@ class Releases:
         return (f"{message}; its last error: {error}" if error else f"{message}; see its log")[:MAX_SENTENCE_CHARS]
 
     def _remove_unused(self, switch: Switch | None) -> None:
-        """Remove every release except the running one and the rollback target."""
+        """Remove every release except the running one and those that `switch` may still start."""
         in_use = {self.started.release}
         if switch is not None and switch.installed == self.started.build:
             rolled_back = switch.trial is not None and bool(switch.trial.failure)

@@ -62,7 +62,8 @@ async def survey(host: HostRoot, tape: QueryRecorder | None = None) -> Recording
         try:
             with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
                 async with asyncio.timeout(_SURVEY_S):
-                    # With `only_kept`, a live survey sees only what its replay will see.
+                    # `root` reads through the tape. With `only_kept`, a live survey sees only what its replay will see.
+                    # Files that the daemon opens directly bypass the tape, so `root.folder` gets copies of them.
                     root = replace(recording_host_root(host, only_kept=True), folder=Path(folder))
                     await run_blocking(partial(_copy_device_files, host, root, step.tape))
                     await _add_verdicts(root, step.verdicts)
@@ -74,7 +75,7 @@ async def survey(host: HostRoot, tape: QueryRecorder | None = None) -> Recording
 async def _add_verdicts(root: HostRoot, verdicts: dict[str, Any]) -> None:
     for name, section in (await run_blocking(partial(collect_all, root))).items():
         verdicts[name] = message_to_full_dict(SECTION_CLASSES[name].FromString(section.body))
-    for version_field in ("daemon_version", "daemon_commit"):
+    for version_field in ("daemon_version", "daemon_commit"):  # a replay by another build would differ in these
         verdicts["software"].pop(version_field)
     verdicts["setup"] = [warning.reason for warning in await run_blocking(partial(setup.remarks, root))]
     # The device code's interfaces to the host. No program can run, and `joins_cluster` always returns False.
@@ -84,7 +85,7 @@ async def _add_verdicts(root: HostRoot, verdicts: dict[str, Any]) -> None:
         records=FileRecords(root.folder / "records"),
     )
     async with contextlib.AsyncExitStack() as stack:
-        driver = Driver(ports.gpus, ports.timing)
+        driver = Driver(ports.gpus, ports.timing)  # runs the calls to the GPU driver
         stack.push_async_callback(driver.close)
         devices = await driver.look()
         health = Health(ports, driver)
@@ -121,6 +122,7 @@ async def _no_program(*_: Any, **__: Any) -> Any:
 def _copy_device_files(host: HostRoot, root: HostRoot, tape: QueryRecorder) -> None:
     """Record or replay the files that the daemon opens directly, and write copies below the survey's folder."""
     functions = Findings(root).entries(PCI, expected=False)
+    # For an SR-IOV virtual function, also copy the config space of the physical function that `physfn` links to.
     functions += [f"{address}/physfn" for address in functions if is_virtual_function(root, address)]
     readers = {f"{PCI}/{function}/config": _config_header for function in functions}
     readers[_KERNEL_LOG] = _driver_records

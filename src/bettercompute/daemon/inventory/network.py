@@ -102,12 +102,12 @@ def _kind(findings: Findings, name: str) -> str:
     if findings.root.exists(f"{folder}/device"):
         return {_LINK_ETHERNET: "ethernet", _LINK_INFINIBAND: "infiniband"}.get(link_type or 0, "other")
     # Unlike a stacked device, a veth has an `iflink` to its peer but no `lower_*` link.
-    peer = findings.number(f"{folder}/iflink")
+    peer_index = findings.number(f"{folder}/iflink")  # an interface without a peer has its own index here
     has_lower_link = any(entry.startswith("lower_") for entry in findings.entries(folder, expected=False))
     if (
         link_type == _LINK_ETHERNET
         and not has_lower_link
-        and peer not in (None, 0, findings.number(f"{folder}/ifindex"))
+        and peer_index not in (None, 0, findings.number(f"{folder}/ifindex"))
     ):
         return "veth"
     return "virtual"
@@ -124,8 +124,8 @@ def _addresses(findings: Findings) -> dict[str, set[str]]:
         findings.gap("IPv4 addresses", READ_FAILED, str(error))
     for line in findings.lines(IPV6_ADDRESSES):
         try:
-            digits, _, prefix, _, flags, interface = fields(line)
-            address = ipaddress.IPv6Interface((int(digits, 16), int(prefix, 16)))
+            address_hex, _index, prefix_hex, _scope, flags, interface = fields(line)
+            address = ipaddress.IPv6Interface((int(address_hex, 16), int(prefix_hex, 16)))
             transient = int(flags, 16) & (_ADDRESS_TEMPORARY | _ADDRESS_TENTATIVE)
         except ValueError:
             findings.gap(f"/{IPV6_ADDRESSES}", MALFORMED, repr(line[:80]))

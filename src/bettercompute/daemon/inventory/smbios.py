@@ -66,7 +66,7 @@ def memory_slots(table: bytes) -> list[MemorySlot]:
 def structures(table: bytes) -> Iterator[tuple[int, bytes, list[str]]]:
     """Yield type, formatted area and strings of each structure until the end-of-table structure."""
     offset = 0
-    while offset + 4 <= len(table):
+    while offset + 4 <= len(table):  # a header has 4 bytes: the type, the formatted area's length, and a handle
         kind, length = table[offset], table[offset + 1]
         if length < 4 or offset + length > len(table):
             raise BrokenTable(
@@ -108,6 +108,7 @@ def _size_bytes(formatted: bytes) -> int:
     (size,) = struct.unpack_from("<H", formatted, 0x0C)
     if size == _SIZE_UNKNOWN:
         return 0
+    # A module of 32 GiB or more has its size in the 32-bit field at 0x1C, which old structures lack.
     if size == _SIZE_IS_EXTENDED and len(formatted) >= 0x20:
         (mebibytes,) = struct.unpack_from("<I", formatted, 0x1C)
         return (int(mebibytes) & 0x7FFF_FFFF) * 1024 * 1024
@@ -119,7 +120,8 @@ def _size_bytes(formatted: bytes) -> int:
 def _speed_mts(formatted: bytes) -> int:
     """Return the configured speed, or else the rated speed, in megatransfers per second."""
     # Each speed has a 16-bit field, and a 32-bit extended field for values that do not fit.
-    for offset, extended_offset in ((0x20, 0x58), (0x15, 0x54)):
+    configured_offsets, rated_offsets = (0x20, 0x58), (0x15, 0x54)
+    for offset, extended_offset in (configured_offsets, rated_offsets):
         if len(formatted) < offset + 2:
             continue
         (speed,) = struct.unpack_from("<H", formatted, offset)

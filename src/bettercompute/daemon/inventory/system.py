@@ -88,7 +88,7 @@ def _wsl_or_lxc(root: HostRoot) -> str:
         if _WSL_RELEASE in root.text("proc/sys/kernel/osrelease").lower():
             return "wsl"
     with contextlib.suppress(Unreadable):  # only root may read it
-        variables = fields(root.text("proc/1/environ"))
+        variables = fields(root.text("proc/1/environ"))  # `text` turns the NULs between variables into spaces
         return next((entry.removeprefix(_LXC_VARIABLE) for entry in variables if entry.startswith(_LXC_VARIABLE)), "")
     return ""
 

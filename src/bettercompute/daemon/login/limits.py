@@ -99,12 +99,17 @@ def parse_limits(
             if rank < ranks.get(key, _Rank.NO_MATCH):
                 break  # as in pam_limits, a line that is outranked for the soft limit does not set the hard one either
             ranks[key], values[key] = rank, value
+    return _limits_of(values), values.get(("priority", ""))
+
+
+def _limits_of(values: Mapping[tuple[str, str], int]) -> tuple[Limit, ...]:
+    """Join the soft and the hard value of each item into one limit."""
     limits = []
     for item, (code, _) in _ITEMS.items():
         soft, hard = values.get((item, "soft")), values.get((item, "hard"))
         if soft is not None or hard is not None:
             limits.append(Limit(code, soft, hard))
-    return tuple(limits), values.get(("priority", ""))
+    return tuple(limits)
 
 
 def _rank(domain: str, account: Account) -> _Rank:
@@ -113,7 +118,7 @@ def _rank(domain: str, account: Account) -> _Rank:
     if span := _RANGE.fullmatch(domain):
         of_groups, first, last = span.groups()
         number = account.gid if of_groups else account.uid
-        if first:
+        if first:  # `FIRST:` has no upper bound
             matches = int(first) <= number <= int(last or number)
         else:  # `:N` is exactly N, and it also matches a supplementary group
             matches = bool(last) and int(last) in (account.groups if of_groups else {number})

@@ -57,11 +57,12 @@ class BootEntries:
         )
 
     def stale(self, kept_volumes: Collection[str]) -> list[str]:
-        """Return the entries of partitions that are not among `kept_volumes`: see `volumes.volume_names`."""
+        """Return the entries that boot a partition whose `PARTUUID=...` is not among `kept_volumes`."""
         stale = []
         for entry, text in self.entries.items():
             if found := _PARTITION.search(text):
                 number, guid, disk_id = found.groups()
+                # In an MBR, Linux forms the PARTUUID from the disk id and the partition's number.
                 uuid = guid.lower() if guid else f"{int(disk_id, 16):08x}-{int(number):02x}"
                 if f"PARTUUID={uuid}" not in kept_volumes:
                     stale.append(entry)
@@ -71,7 +72,7 @@ class BootEntries:
         """Return the boot order with `added` first, except that a leading network entry stays ahead.
 
         If the order begins with several network entries and this boot came from one of them, all entries up to that
-        one stay ahead of `added`.
+        one stay ahead of `added`. So a machine that tries the network first can still be booted into the ramdisk.
         """
         order = [entry for entry in self.order if entry in self.entries and entry not in added]
         leading = list(takewhile(lambda entry: self._is_network(entry) or self._is_skipped(entry), order))
@@ -98,10 +99,10 @@ async def find_loader(context: HandlerContext, disk: Path, partition: Partition)
     If `EFI_LOADER` is shim with its fallback, the fallback would put its own entry ahead of the network boot. So this
     returns the loader that the fallback would choose.
     """
-    volume = f"{disk}@@{partition.start_bytes}"
+    volume = f"{disk}@@{partition.start_bytes}"  # mtools' notation for a file system at an offset
     with contextlib.suppress(HandlerFailed):  # `EFI_LOADER` boots the system too
         listing = await run_tool(context, "mdir", "-i", volume, "-/", "-a", "-b", "::/EFI")
-        files = {path.lower(): path for path in listing.splitlines()}
+        files = {path.lower(): path for path in listing.splitlines()}  # FAT ignores case
         if _SHIM_FALLBACK not in files:
             return EFI_LOADER
         for path in filter(_SHIM_LIST.fullmatch, files):

@@ -56,12 +56,12 @@ _DEFAULT_TIMEOUT_MS: Final = 2 * MINUTE_MS
 _WIND_DOWN_MS: Final = 15 * MINUTE_MS
 _RETRIED_DISKS_MAX: Final = 5
 _PRINT_INTERVAL_S: Final = 1
-_PROGRESS_MS: Final = 10 * MINUTE_MS
-_FABRIC_MS: Final = 10 * MINUTE_MS
-_DCGM_MS: Final = 90 * MINUTE_MS
+_PROGRESS_INTERVAL_MS: Final = 10 * MINUTE_MS
+_FABRIC_TIMEOUT_MS: Final = 10 * MINUTE_MS
+_DCGM_TIMEOUT_MS: Final = 90 * MINUTE_MS
 _DRIVER_LINE: Final = re.compile(r"(?:NVRM|nvidia-nvswitch[0-9]+): .*")
-_ENGINE_POLLS: Final = 60
-_ENGINE_POLL_S: Final = 1
+_READY_POLLS: Final = 60
+_READY_POLL_S: Final = 1
 # Prefixes of "PCI-VENDOR PCI-CLASS": all of NVIDIA's GPUs, and AMD's GPUs without a display output.
 _NVIDIA_GPUS: Final = ("0x10de 0x03",)
 _AMD_GPUS: Final = ("0x1002 0x038", "0x1002 0x12")
@@ -72,7 +72,7 @@ async def check(
 ) -> messages.MachineCheckResult:
     """Return a verdict for each part. A bad part gets a failed verdict, but the command succeeds."""
     machine.check_boot(payload.workflow_id)  # fails unless this workflow has booted the ramdisk
-    # The serial console test: print a marker that is looked for on the BMC's console, and check nothing else.
+    # The serial console test: print a marker for the BMC's console to show. The command ends here, by a cancel.
     if payload.print_mark:
         await _print_until_cancelled(context, checks.console_mark(payload.workflow_id))
     tools = _Tools(context, machine.root)
@@ -85,8 +85,8 @@ async def check(
         )
         raise HandlerFailed(checks.OLD_RAMDISK, f"a burn-in needs stress-ng and fio, and {why}")
     await context.progress("reading the disks' health")
-    present = await run_blocking(lambda: machine.other_disks(()))  # all disks
-    disks = [disk for disk in present if disk_choice.built_in([disk.facts])]
+    all_disks = await run_blocking(lambda: machine.other_disks(chosen=()))
+    disks = [disk for disk in all_disks if disk_choice.built_in([disk.facts])]
     devices = await _smart_devices(tools, disks)
     health = await _health(tools, devices)
     verdicts = [smart.verdict(device.name, each) for device, each in zip(devices, health, strict=True)]
@@ -191,6 +191,7 @@ async def _burn_in(tools: _Tools, disks: Sequence[FoundDisk], *, duration_ms: in
     log_before = await _kernel_log(tools)
     nvidia, amd = await run_blocking(lambda: (_gpus(tools.root, _NVIDIA_GPUS), _gpus(tools.root, _AMD_GPUS)))
     verdicts = await run_with_background(load(), _count_down(tools.context, duration_ms))
+    # The GPUs are tested after the load of CPUs, memory and disks has ended.
     nvidia_verdict = await _test_gpus(tools, nvidia)
     nvidia_verdict = _fail_on_xid(nvidia_verdict, await _kernel_log(tools) or "")
     if nvidia or nvidia_verdict.outcome == Outcome.FAILED:  # the only GPU may have left the bus before the load
@@ -203,13 +204,14 @@ async def _burn_in(tools: _Tools, disks: Sequence[FoundDisk], *, duration_ms: in
 
 
 async def _count_down(context: HandlerContext, duration_ms: int) -> None:
-    for left_ms in range(duration_ms, 0, -_PROGRESS_MS):
+    for left_ms in range(duration_ms, 0, -_PROGRESS_INTERVAL_MS):
         await context.progress(f"burn-in, {format_duration(left_ms)} left")
-        await asyncio.sleep(min(left_ms, _PROGRESS_MS) / 1000)
+        await asyncio.sleep(min(left_ms, _PROGRESS_INTERVAL_MS) / 1000)
 
 
 async def _stress_cpus_and_memory(tools: _Tools, duration_ms: int) -> Check:
     # All memory workers together use 85%. The rest of the memory is for the ramdisk, which has no swap.
+    # A count of 0 starts one worker for each CPU.
     workers = ("--cpu", "0", "--vm", "0", "--vm-bytes", "85%", "--vm-keep", "--verify")
     outcome = await tools.run(
         *(_STRESS, *workers, "--temp-path", str(tools.context.state_dir), "--timeout", f"{duration_ms // 1000}s"),
@@ -251,11 +253,11 @@ async def _test_gpus(tools: _Tools, gpus: Mapping[str, str]) -> Check:
         await tools.run(_HOST_ENGINE, "--no-daemon", timeout_ms=tools.context.timeout_ms)
 
     async def diagnose() -> ProgramOutcome:
-        for _ in range(_ENGINE_POLLS):
+        for _ in range(_READY_POLLS):
             if not (await tools.run(_DCGMI, "discovery", "--list")).exit_code:
                 break
-            await asyncio.sleep(_ENGINE_POLL_S)
-        return await tools.run(_DCGMI, "diag", "-r", str(burn_in.DCGM_LEVEL), "-j", timeout_ms=_DCGM_MS)
+            await asyncio.sleep(_READY_POLL_S)
+        return await tools.run(_DCGMI, "diag", "-r", str(burn_in.DCGM_LEVEL), "-j", timeout_ms=_DCGM_TIMEOUT_MS)
 
     outcome = await run_with_background(diagnose(), serve())
     return burn_in.gpu_verdict(
@@ -283,7 +285,7 @@ def _fail_on_xid(verdict: Check, log: str) -> Check:
     for xid in filter(None, (xid_of(f"0,0,;{line}".encode()) for line in _DRIVER_LINE.findall(log))):
         if xid.is_of_switch and xid_catalogue.is_fatal_for_switch(xid):
             message = f"SXid {xid.number} ({xid.text}) of the NVSwitch {xid.address}: reseat or replace its board"
-        elif not xid.is_of_switch and xid_catalogue.action_of(xid, {}) is not XidAction.IGNORE:
+        elif not xid.is_of_switch and xid_catalogue.action_of(xid, overrides={}) is not XidAction.IGNORE:
             message = f"{xid_catalogue.describe(xid)}: reseat or replace the GPU {xid.address}"
         else:
             continue
@@ -306,17 +308,17 @@ async def _start_fabric(tools: _Tools, gpus: Mapping[str, str]) -> tuple[str, st
     if not tools.root.exists(command[0]):
         return "no-fabric-manager", "they have NVSwitches: build the ramdisk with the driver's Fabric Manager"
     # The command returns once Fabric Manager's daemon runs, in a session of its own.
-    outcome = await tools.run(*command, timeout_ms=_FABRIC_MS)
+    outcome = await tools.run(*command, timeout_ms=_FABRIC_TIMEOUT_MS)
     if outcome.exit_code:
         last_output = burn_in.output_tail(_decoded(outcome.stdout + outcome.stderr))
         return (
             checks.INCOMPLETE,
             f"Fabric Manager has not started ({last_output}): check that it has the driver's version",
         )
-    for _ in range(_ENGINE_POLLS):  # the GPUs join the fabric only now
+    for _ in range(_READY_POLLS):  # the GPUs join the fabric only now
         if b"In Progress" not in (await tools.run(_NVIDIA_SMI, "--query")).stdout:
             break
-        await asyncio.sleep(_ENGINE_POLL_S)
+        await asyncio.sleep(_READY_POLL_S)
     return None
 
 
@@ -349,12 +351,12 @@ def _ecc_errors(root: HostRoot) -> Mapping[str, int] | None:
     controllers = [name for name in _entries_or_empty(root, _EDAC) if root.exists(f"{_EDAC}/{name}/ce_count")]
     for controller in controllers:
         folder = f"{_EDAC}/{controller}"
-        modules = {
-            _text_or_empty(root, f"{folder}/{name}/dimm_label") or f"{controller}/{name}": found
+        errors_by_module = {
+            _text_or_empty(root, f"{folder}/{name}/dimm_label") or f"{controller}/{name}": module_errors
             for name in _entries_or_empty(root, folder)
-            if name.startswith(("dimm", "rank")) and (found := count(f"{folder}/{name}/dimm_"))
+            if name.startswith(("dimm", "rank")) and (module_errors := count(f"{folder}/{name}/dimm_"))
         }
-        errors |= modules or {f"the memory of controller {controller}": count(f"{folder}/")}
+        errors |= errors_by_module or {f"the memory of controller {controller}": count(f"{folder}/")}
     return errors if controllers else None
 
 

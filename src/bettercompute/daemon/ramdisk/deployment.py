@@ -68,12 +68,13 @@ async def deploy(
     with tempfile.TemporaryDirectory(dir=context.state_dir) as scratch:
         async with open_image(machine.boot.image_url, manifest) as image:
             original_head = bytes(await image.read(MIB)).ljust(MIB, b"\0")
-            head, table = _checked_table(machine, original_head, manifest, disks, volumes_by_other_disk)
+            head, table = _checked_head_and_table(machine, original_head, manifest, disks, volumes_by_other_disk)
             cidata = Path(scratch, "cidata")
             cidata_bytes = await make_file_system(context, files, sector_bytes=table.sector_bytes, to=cidata)
             layout = image_checks.fitting_layout(
                 head, manifest, disks, cidata_bytes=cidata_bytes, guid=ids.random_bytes(16)
             )
+            sector_size_converted = head != original_head
             plan = _Plan(
                 disks=disks,
                 image=image,
@@ -81,11 +82,10 @@ async def deploy(
                 sector_bytes=table.sector_bytes,
                 layout=layout,
                 cidata=cidata,
-                # The head differs only if its table was converted to the disks' sector size.
-                remade=[partition for partition in table.partitions if partition.efi_system and head != original_head],
+                remade=[partition for partition in table.partitions if partition.efi_system and sector_size_converted],
             )
             await _write(context, machine, plan)
-    kexec.note_deployed(context.state_dir, payload.disks[0])
+    kexec.note_deployed(context.state_dir, payload.disks[0])  # `kexec.load_kernel` looks for the kernel on this disk
     if machine.uefi and not machine.pretend:  # a simulated machine must not touch the host's firmware
         await _set_boot_entries(
             context, disks, label=payload.hostname, kept_volumes=set().union(*volumes_by_other_disk.values())
@@ -102,12 +102,12 @@ async def check_image(machine: Machine, targets: Sequence[messages.DiskTarget]) 
     manifest = await fetch_manifest(machine.boot.image_url)
     async with open_image(machine.boot.image_url, manifest) as image:
         head = bytes(await image.read(MIB)).ljust(MIB, b"\0")
-    head, _ = _checked_table(machine, head, manifest, disks, await _other_volumes(machine, disks))
+    head, _ = _checked_head_and_table(machine, head, manifest, disks, await _other_volumes(machine, disks))
     # This raises unless the image and the largest possible CIDATA fit on the disks.
     image_checks.fitting_layout(head, manifest, disks, cidata_bytes=largest_file_system_bytes(machine), guid=bytes(16))
 
 
-def _checked_table(
+def _checked_head_and_table(
     machine: Machine,
     head: bytes,
     manifest: ImageManifest,
@@ -160,6 +160,7 @@ async def _write(context: HandlerContext, machine: Machine, plan: _Plan) -> None
     try:
         with writer:
             await run_blocking(writer.make_unbootable)
+        # The disks are closed here, because mdadm needs to open them itself.
         if len(plan.disks) > 1:
             await make_mirror(context, machine, plan.disks)
         with await run_blocking(lambda: DiskWriter(plan.disks)) as writer:

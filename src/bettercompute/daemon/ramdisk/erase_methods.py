@@ -97,10 +97,9 @@ async def choose_method(
         return clearing(context, machine, disk)
     try:
         if disk.facts.transport == "nvme":
-            # A namespace that must be spared is on the same drive.
-            shared = any(other.facts.serial == disk.facts.serial for other in spared)
-            return await _purge_nvme(context, disk, shared=shared)
-        return await _purge_scsi(context, disk)
+            has_spared_namespace = any(other.facts.serial == disk.facts.serial for other in spared)
+            return await _choose_nvme_purge(context, disk, has_spared_namespace=has_spared_namespace)
+        return await _choose_scsi_or_ata_purge(context, disk)
     except HandlerFailed:
         if level != messages.WIPE_LEVEL_BEST:
             raise
@@ -127,21 +126,22 @@ def _long_running(context: HandlerContext, *argv: str | Path) -> Callable[[], Aw
     return partial(run_tool, context, *argv, timeout_ms=context.timeout_ms)
 
 
-async def _purge_nvme(context: HandlerContext, disk: FoundDisk, *, shared: bool) -> Method:
-    """Choose sanitize, which erases the whole drive, or else format. `shared`: another namespace must be spared."""
+async def _choose_nvme_purge(context: HandlerContext, disk: FoundDisk, *, has_spared_namespace: bool) -> Method:
+    """Choose sanitize, which erases the whole drive, or else format. Neither may erase a namespace that is spared."""
     identity = await run_tool(context, "nvme", "id-ctrl", disk.path)
     # These fields list its optional admin commands, the attributes of its format command, and its ways to sanitize.
     oacs, fna, sanicap = (nvme_number(rf"^{name}\s*:", identity) for name in ("oacs", "fna", "sanicap"))
     # A block erase comes first, because it does not rely on how the drive has kept its key.
+    # The numbers here are values of nvme-cli's `--sanact`, and those below of its `--ses`.
     for bit, name, action in ((_SANICAP_BLOCK, "block", 2), (_SANICAP_CRYPTO, "crypto", 4)):
-        if sanicap & bit and not shared:
+        if sanicap & bit and not has_spared_namespace:
             return Method(name=f"nvme-sanitize-{name}", run=partial(_sanitize, context, disk, action), whole_drive=True)
     whole_drive = bool(fna & _FNA_ALL_NAMESPACES)
-    format_erases_spared = shared and whole_drive
+    format_erases_spared = has_spared_namespace and whole_drive
     if oacs & _OACS_FORMAT and not format_erases_spared:
         name, setting = ("nvme-format-crypto", 2) if fna & _FNA_CRYPTO else ("nvme-format-erase", 1)
         return Method(name=name, run=partial(_format, context, disk, setting), whole_drive=whole_drive)
-    if shared:
+    if has_spared_namespace:
         raise _not_supported(disk, "a purge would erase the other namespaces of its drive too: name them all")
     raise _not_supported(disk, "it has neither sanitize nor secure format: wipe at the level `best`")
 
@@ -171,7 +171,7 @@ async def _sanitize(context: HandlerContext, disk: FoundDisk, action: int) -> No
         await asyncio.sleep(_SANITIZE_POLL_S)
 
 
-async def _purge_scsi(context: HandlerContext, disk: FoundDisk) -> Method:
+async def _choose_scsi_or_ata_purge(context: HandlerContext, disk: FoundDisk) -> Method:
     """Query the disk for its purge method. SAS and RAID controllers may have both SATA and SCSI disks behind them."""
     if disk.facts.name.startswith("sd") and disk.facts.transport != "usb":
         words: list[int] = []
@@ -180,7 +180,7 @@ async def _purge_scsi(context: HandlerContext, disk: FoundDisk) -> Method:
             identity = await run_tool(context, "hdparm", "--Istdout", disk.path)
             words = [int(word, 16) for word in re.findall(r"(?<!\S)[0-9a-f]{4}(?!\S)", identity)]
         if len(words) == _ATA_WORDS and any(words):
-            return await _purge_ata(context, disk, words)
+            return await _choose_ata_purge(context, disk, words)
         with contextlib.suppress(HandlerFailed):
             commands = await run_tool(context, "sg_opcodes", "--no-inquiry", disk.path)
             # Find the supported service actions of opcode 48h, SANITIZE.
@@ -192,7 +192,7 @@ async def _purge_scsi(context: HandlerContext, disk: FoundDisk) -> Method:
     raise _not_supported(disk, "it has no command that purges it: wipe at the level `best`")
 
 
-async def _purge_ata(context: HandlerContext, disk: FoundDisk, words: Sequence[int]) -> Method:
+async def _choose_ata_purge(context: HandlerContext, disk: FoundDisk, words: Sequence[int]) -> Method:
     """Choose an ATA purge method. Sanitize is preferred: it needs no password, and a security freeze allows it."""
     security, sanitize_bits = words[_ATA_SECURITY_WORD], words[_ATA_SANITIZE_WORD]
     can_secure_erase = security & _ATA_SUPPORTED and not security & _ATA_FROZEN

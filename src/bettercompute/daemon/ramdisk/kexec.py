@@ -40,7 +40,7 @@ def note_deployed(state_dir: Path, disk: messages.DiskTarget) -> None:
 
 
 async def load_kernel(context: HandlerContext, machine: Machine) -> bool:
-    """Return whether `kexec --exec` now starts the new system. If not, a reboot through the firmware is needed."""
+    """Load the deployed image's kernel for `kexec --exec`. False: a reboot through the firmware is needed instead."""
     deployed_file = context.state_dir / _DEPLOYED_FILE
     if not deployed_file.exists():
         return False
@@ -54,7 +54,7 @@ async def load_kernel(context: HandlerContext, machine: Machine) -> bool:
             # Even a read-only mount would replay a journal, and make the disks of a mirror differ.
             await run_tool(context, "mount", "-o", "ro,norecovery", disk.path.with_name(partition.name), folder)
         except HandlerFailed:
-            continue
+            continue  # it has no file system that mounts this way, as with swap or FAT
         try:
             if (entry := await run_blocking(lambda: find_kernel(folder))) is not None:
                 initramfs = [f"--initrd={entry.initramfs}"] if entry.initramfs else []
@@ -90,9 +90,9 @@ def _first_entry(menu: str, folder: Path) -> KernelEntry | None:
             break
         # Drop words with GRUB variables, which only GRUB can expand. They are usually optional. If one had `root=`,
         # the check below rejects the entry.
-        directives.setdefault(
-            keyword.removesuffix("efi").removesuffix("16"), [word for word in words if "$" not in word]
-        )
+        literal_words = [word for word in words if "$" not in word]
+        directives.setdefault(keyword.removesuffix("efi").removesuffix("16"), literal_words)
+    # GRUB has the kernel's options on the `linux` line, and the Boot Loader Specification on an `options` line.
     kernel, *options = directives.get("linux") or [""]
     options += directives.get("options", [])
     kernel_file = folder / kernel.lstrip("/")

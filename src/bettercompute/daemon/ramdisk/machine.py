@@ -48,9 +48,9 @@ class FoundDisk:
         """
         if self.facts.passive:
             return False
-        last = max(self.facts.size_bytes - _PROBE_BYTES, 0)
+        last_offset = max(self.facts.size_bytes - _PROBE_BYTES, 0)
         # One bad sector must not make a disk pass for a passive path.
-        for offset in (0, last // 2, last):
+        for offset in (0, last_offset // 2, last_offset):
             with contextlib.suppress(OSError), self.path.open("rb", buffering=0) as device:
                 if os.pread(device.fileno(), _PROBE_BYTES, offset):
                     return True
@@ -151,7 +151,9 @@ class Machine:
             for disk in disks
             for partition in ("", *(partition.name for partition in disk.facts.partitions))  # "": the whole disk
         ]
-        for holder in dict.fromkeys(holder for folder in folders for holder in self._holders(folder)):
+        # An array holds several of the disks, and must be stopped only once.
+        distinct_holders = dict.fromkeys(holder for folder in folders for holder in self._holders(folder))
+        for holder in distinct_holders:
             if holder.startswith("md"):
                 await run_tool(context, "mdadm", "--stop", f"/dev/{holder}")
             else:
@@ -161,9 +163,10 @@ class Machine:
         """Yield the devices stacked on a device or its partitions, the topmost first."""
         with contextlib.suppress(Unreadable):
             for holder in self.root.entries(f"{folder}/holders"):
-                above = f"{disk_inventory.BLOCK}/{holder}"
-                for partition in ("", *(name for name in self.root.entries(above) if name.startswith(holder))):
-                    yield from self._holders(f"{above}/{partition}")
+                holder_folder = f"{disk_inventory.BLOCK}/{holder}"
+                partitions = [name for name in self.root.entries(holder_folder) if name.startswith(holder)]  # md0p1
+                for partition in ("", *partitions):
+                    yield from self._holders(f"{holder_folder}/{partition}")
                 yield holder
 
     def _by_working_path(self, present: Sequence[messages.Disk], facts: messages.Disk) -> FoundDisk:
@@ -184,5 +187,6 @@ class Machine:
 
 
 def _claims_of(guard: messages.MachineGuard) -> dict[str, object]:
+    """Return the hardware identifiers that a guard has, in the form that `metal.claims` compares."""
     known = {"dmi_uuid": guard.uuid, "serial": guard.serial, claims.ADDRESSES: list(guard.mac_addresses)}
     return {name: value for name, value in known.items() if value}

@@ -78,6 +78,7 @@ async def find_drives_to_reset(
     simulated_namespaces = visible if machine.pretend and not controllers else ()
     capacity_bytes = sum(drive.capacity_bytes for drive in drives)
     capacity_bytes += sum(disk.size_bytes for disk in simulated_namespaces)
+    # Refuse if the drive has less capacity than was recorded: the missing part may still hold a customer's data.
     write_off = f"wipe with --write-off {printable(target.serial)}"
     if target.size_bytes and not capacity_bytes:
         raise _not_supported(
@@ -118,7 +119,7 @@ async def reset_namespaces(context: HandlerContext, machine: Machine, drive: Dri
         raise _failed("Linux still shows a deleted namespace")
     await _eventually(is_unallocated)  # some drives free capacity slowly; `_create` fails if one has not
     number = await _create(context, drive, sector_bytes)
-    error_text = await _attempt(context, drive, "attach-ns", *_attachment(drive, number))
+    error_text = await _attempt(context, drive, "attach-ns", *_attachment_options(drive, number))
     await _nvme(context, drive, "ns-rescan")
     if not await _eventually(is_usable):
         raise _failed("Linux does not show the new namespace", error_text)
@@ -159,39 +160,40 @@ async def _is_whole(context: HandlerContext, drive: Drive, visible: Sequence[mes
     """Return whether the drive has just one namespace, which Linux shows and which takes all its capacity."""
     sizes = [disk.size_bytes for disk in visible if drive.has(disk) and disk.size_bytes]
     is_full = len(sizes) == 1 and sizes[0] >= min_bytes and not drive.unallocated_bytes
-    return is_full and len(await _allocated(context, drive)) == 1
+    return is_full and len(await _namespace_numbers(context, drive)) == 1
 
 
 async def _delete_all(context: HandlerContext, drive: Drive) -> None:
     error_text = ""
     # One by one, because some drives refuse the number that stands for all namespaces.
-    for number in await _allocated(context, drive):
-        await _attempt(context, drive, "detach-ns", *_attachment(drive, number))  # it fails for a detached one
+    for number in await _namespace_numbers(context, drive):
+        await _attempt(context, drive, "detach-ns", *_attachment_options(drive, number))  # it fails for a detached one
         error_text = await _attempt(context, drive, "delete-ns", f"--namespace-id={number}") or error_text
-    if remaining := await _allocated(context, drive):
+    if remaining := await _namespace_numbers(context, drive):
         raise _failed(f"it keeps its namespace {remaining[0]}", error_text)
 
 
 async def _create(context: HandlerContext, drive: Drive, sector_bytes: int) -> int:
     """Create the largest namespace that the drive accepts, preferably with this sector size. Return its number."""
     error_text = ""
+    # The capacity, rounded down to each unit in turn. `dict.fromkeys` drops duplicates and keeps the order.
     sizes = dict.fromkeys(drive.capacity_bytes // unit * unit for unit in _ALLOCATION_UNITS)
     for block_bytes in dict.fromkeys((sector_bytes, 512, 4_096)):
         for blocks in (size // block_bytes for size in sizes if size):
             options = (f"--nsze={blocks}", f"--ncap={blocks}", f"--block-size={block_bytes}")
             error_text = await _attempt(context, drive, "create-ns", *options)
-            if created := await _allocated(context, drive):
+            if created := await _namespace_numbers(context, drive):
                 return created[0]
     raise _failed("it takes no namespace of its whole capacity", error_text)
 
 
-async def _allocated(context: HandlerContext, drive: Drive) -> list[int]:
+async def _namespace_numbers(context: HandlerContext, drive: Drive) -> list[int]:
     """Return the numbers of all namespaces, also of those that are attached to no controller."""
     listed = await _nvme(context, drive, "list-ns", "--all")
     return [int(number, 16) for number in re.findall(r"^\[ *\d+\]: *(0x[0-9a-f]+)", listed, re.MULTILINE)]
 
 
-def _attachment(drive: Drive, number: int) -> tuple[str, str]:
+def _attachment_options(drive: Drive, number: int) -> tuple[str, str]:
     return f"--namespace-id={number}", f"--controllers={drive.controller_id}"
 
 

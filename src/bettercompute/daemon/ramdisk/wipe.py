@@ -58,12 +58,14 @@ async def wipe(context: HandlerContext, machine: Machine, payload: messages.Disk
     if payload.level == messages.WIPE_LEVEL_SIGNATURES:  # an NVMe drive without a namespace has no signatures
         disks = [disk for disk in disks if disk.facts.size_bytes]
     altered = await _drives_to_restore(context, machine, payload, disks)
-    all_paths = machine.other_paths(disks)
-    working_paths = await _paths_taking_io(context, all_paths)
+    further_paths = machine.other_paths(disks)
+    working_paths = await _paths_taking_io(context, further_paths)
     choose = partial(choose_method, context, machine, level=payload.level, spared=spared)
+    # A further path gets a method too: it may turn out to be a lookalike, but only a write can show that.
     methods = {disk.path: await choose(disk) for disk in (*disks, *(other for _, other in working_paths))}
-    # Stop the arrays and mappings that use these disks.
-    await machine.release(context, [*disks, *(other for _, other in all_paths)])
+
+    # The changes begin here. First stop the arrays and mappings that use these disks.
+    await machine.release(context, [*disks, *(other for _, other in further_paths)])
     disks += await _lookalikes(working_paths, context.world.ids)
 
     failures: list[str] = []
@@ -177,6 +179,7 @@ async def _lookalikes(paths: Sequence[_FurtherPath], ids: Ids) -> list[FoundDisk
     """Return the distinct disks that merely share another's serial and WWN, each by one of its paths."""
     found: list[_FurtherPath] = []
     for disk, other in paths:
+        # A lookalike may have several paths of its own, so compare with those that were found already, too.
         known = [disk, *(lookalike for original, lookalike in found if original == disk)]
         if not any([await _in_thread(_is_same_disk, known_disk, other, ids) for known_disk in known]):
             found.append((disk, other))
@@ -207,7 +210,7 @@ async def _erase(
     for disk, disk_marks in zip(disks, marks, strict=True):
         if left := await _in_thread(_count_remaining_marks, disk, disk_marks, method.leaves_zeroes):
             raise HandlerFailed("erase-failed", f"it reports success, but {left} of {len(disk_marks)} marks are left")
-        if not verify_with_marks:
+        if not verify_with_marks:  # the level `signatures` leaves the data, so check only that no label is left
             labels = await run_tool(context, "wipefs", "--noheadings", "--output", "TYPE", disk.path)
             if labels:
                 raise HandlerFailed("erase-failed", f"it still has the label of {labels.split()[0]}")
@@ -225,7 +228,7 @@ def _draw_marks(size_bytes: int, ids: Ids) -> dict[int, bytes]:
 
 
 def _zero_ends_and_mark(disk: FoundDisk, marks: Mapping[int, bytes]) -> None:
-    """Zero both ends of the disk and of each partition, and write the marks.
+    """Zero both ends and Ceph's label copies of the disk and of each partition, and write the marks.
 
     The zeroes ensure that an interrupted wipe leaves nothing that boots.
     """

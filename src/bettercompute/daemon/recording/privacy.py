@@ -89,11 +89,12 @@ def filter_file_data(root: HostRoot, path: str, data: bytes, identify: Callable[
         return b" ".join(_KERNEL_PARAMETER.findall(data))
     if path.endswith("/uevent"):
         return re.sub(rb"(?m)^PARTNAME=.*\n?", b"", data)
-    if path.endswith("/vpd_pg80"):
+    if path.endswith("/vpd_pg80"):  # a SCSI disk's serial number, after a header of 4 bytes
         identify(data[4:].decode("latin-1").strip(" \0"))
-    if path.endswith("/vpd"):
-        for size, rest in _VPD_FIELD.findall(data):
-            for word in re.findall(rb"[0-9A-Za-z]{10,}", rest[: ord(size)]):
+    if path.endswith("/vpd"):  # a PCI device's vital product data, where any long word may be a serial number
+        for length_byte, following in _VPD_FIELD.findall(data):
+            field_value = following[: ord(length_byte)]
+            for word in re.findall(rb"[0-9A-Za-z]{10,}", field_value):
                 identify(word.decode())
     return data
 
@@ -155,6 +156,7 @@ def _memory_modules(table: bytes, identify: Callable[[str], None]) -> Iterator[b
             if kind == smbios.MEMORY_DEVICE:
                 for number in (formatted[offset] for offset in _MODULE_IDENTIFIERS if offset < len(formatted)):
                     identify(strings[number - 1] if 0 < number <= len(strings) else "")
+                # Rebuild the structure. An empty string becomes a space, because two NULs would end the strings.
                 yield formatted + "\0".join(text or " " for text in strings).encode("latin-1") + b"\0\0"
     except smbios.BrokenTable:
         yield bytes(4)  # an invalid structure, so that a replay also finds a broken table

@@ -30,7 +30,7 @@ log = structlog.get_logger("bcd.host")
 
 
 class HostSection:
-    """Writes the kernel's files below `root`: `/`, or the host's root as a container sees it."""
+    """A `SpecSection` that writes the kernel's files below `root`: `/`, or the host's root as a container sees it."""
 
     def __init__(self, root: Path, *, unit_problems: Callable[[], Iterable[SectionFailed]] = tuple) -> None:
         self._unit_problems = unit_problems
@@ -44,10 +44,12 @@ class HostSection:
         """
         require_valid(spec, "host")
         problems = list(self._unit_problems())
+        # If the node has refused the unit `host.huge_pages`, that problem is listed already, and nothing is reserved.
         are_pages_refused = any(problem.unit == _HUGE_PAGES_UNIT for problem in problems)
         page_failures = [] if are_pages_refused else self._reserve_all(spec.host.huge_pages)
         if page_failures:
             problems.insert(0, SectionFailed(page_failures[0].reason, _joined(page_failures), unit=_HUGE_PAGES_UNIT))
+        # The section is only pending if all its problems are, and otherwise it has failed.
         if failures := [problem for problem in problems if not isinstance(problem, SectionPending)]:
             raise SectionFailed(failures[0].reason, _joined(failures), causes=problems)
         if problems:

@@ -66,6 +66,7 @@ class BootServer:
         if (found := _PATH.fullmatch(request.path)) is None:
             return error_response(HTTPStatus.NOT_FOUND, "a machine begins at /boot/MAC/script")
         mac_address, name = found["mac"].replace("-", ":"), found["name"]
+        # The running ramdisk fetches the image, so that must work even after the lease's boots are used up.
         if name.startswith("image"):
             lease = self.leases.unexpired(mac_address)
             if lease is None or not lease.entry.image_sha256:
@@ -73,12 +74,13 @@ class BootServer:
             return Response(self.cache.image(lease.entry.image_sha256) / (IMAGE if name == "image" else MANIFEST))
         if (lease := self.leases.bootable(mac_address)) is None:
             return _NO_LEASE
-        if name == "script" or (name == "grub" and lease.entry.grub_script):
+        if name == "grub" and not lease.entry.grub_script:  # only a lease for Secure Boot has a script for GRUB
+            return _NO_LEASE
+        if name in {"script", "grub"}:
+            # Remember the client, because `_secret` serves only that address.
             lease.script = ServedScript(address=request.peer, uuid=firmware_uuid(request.query.removeprefix("uuid=")))
             self.leases.note(lease, "script")
             return Response((lease.entry.grub_script if name == "grub" else lease.entry.ipxe_script).encode())
-        if name == "grub":  # only a lease for Secure Boot has a script for GRUB
-            return _NO_LEASE
         if name == "secret":
             return await self._secret(lease, request)
         self.leases.note(lease, "kernel" if name == "kernel" else "ramdisk")
@@ -91,7 +93,8 @@ class BootServer:
         lease.script = None  # a second secret requires that the machine fetches its script again
         try:
             # The join token is fetched only now, so that it is fresh and a script never waits for the control plane.
-            boot = self._boot_file(entry, (await self.fetch_join_string(entry)).decode(), script, request)
+            join_string = (await self.fetch_join_string(entry)).decode()
+            boot = self._boot_file(entry, join_string, script, request)
         except (HandlerFailed, BetterComputeError, OSError, ValueError) as error:
             log.warning("a machine cannot be given its secret", mac_address=entry.mac_address, why=str(error))
             return error_response(HTTPStatus.SERVICE_UNAVAILABLE, "no secret: the site agent's log says why")

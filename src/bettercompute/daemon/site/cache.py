@@ -1,7 +1,7 @@
 """The site agent's cache: a folder for each ramdisk and image, named by the SHA-256 of the file that was added.
 
-A folder gets its name only when it is whole, so a kill leaves nothing but a `.part` folder, which the next start
-removes. Nothing else below `cache_dir` is ever removed.
+Such a folder is an *entry*. It gets its name only when it is complete, so a kill leaves nothing but a `.part` folder,
+which the next start removes. Apart from these and evicted entries, nothing below `cache_dir` is ever removed.
 """
 
 from __future__ import annotations
@@ -119,7 +119,8 @@ class BootCache:
             async with self._locks.setdefault(entry, asyncio.Lock()):
                 if not await asyncio.to_thread(entry.exists):
                     await self._fetch(source, entry, unpack)
-                os.utime(entry, (self._clock.now_ms() / 1000,) * 2)  # the time of last use, for eviction
+                now_s = self._clock.now_ms() / 1000
+                os.utime(entry, (now_s, now_s))  # the time of last use, for eviction
         except InstanceFailed as failure:  # the code for downloading and converting is shared with VMs
             reason = "image-mismatch" if failure.reason == "image-hash" else failure.reason
             cause = failure.__context__
@@ -169,7 +170,9 @@ class BootCache:
             )
 
     def _may_evict(self, entry: Path) -> bool:
-        if entry in self._locks or not entry.exists() or bytes.fromhex(entry.name.partition("-")[2]) in self._leased():
+        sha256 = bytes.fromhex(entry.name.partition("-")[2])
+        # The entry may be gone: another download may have evicted it since `_free_space` listed it.
+        if entry in self._locks or not entry.exists() or sha256 in self._leased():
             return False
         return self._clock.now_ms() - entry.stat().st_mtime * 1000 >= _MIN_RETENTION_MS
 

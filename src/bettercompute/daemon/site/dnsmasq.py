@@ -53,28 +53,28 @@ class Dnsmasq:
         self._starter = starter
         self._process_id: int | None = None
         """Set once dnsmasq has installed its handler for SIGHUP."""
-        self._hosts: str | None = None
-        self._loaders: Path | None = None
+        self._written_hosts: str | None = None
+        self._copied_loaders: Path | None = None
         self._complaints: set[str] = set()
 
     def allow(self, mac_addresses: Iterable[str], *, loaders: Path | None, secure_boot: Collection[str] = ()) -> None:
         """Let these machines boot, with the loaders of this folder. Raises OSError."""
-        if loaders is not None and loaders != self._loaders:
+        if loaders is not None and loaders != self._copied_loaders:
             with contextlib.suppress(FileNotFoundError):  # an older archive, or one that is gone from the cache
                 for name in (BIOS_LOADER, UEFI_LOADER, *SIGNED_LOADERS):
                     self._write(f"tftp/{name}", (loaders / name).read_bytes())
             # If the loaders are not in the cache, the next call tries again.
-            self._loaders = loaders if (loaders / UEFI_LOADER).exists() else None
-        # dnsmasq 2.90 crashes when it reloads this file with a custom tag. So its built-in tags mark Secure Boot: an
+            self._copied_loaders = loaders if (loaders / UEFI_LOADER).exists() else None
+        # dnsmasq 2.90 crashes when it reloads a hosts file with a custom tag. So its built-in tags mark Secure Boot: an
         # ordinary machine is `known`, and one with Secure Boot gets an address outside every boot network, which
         # makes it `known-othernet`.
         hosts = "".join(
             f"{mac_address},{_OUTSIDE_BOOT_NETWORKS + number}\n" if mac_address in secure_boot else f"{mac_address}\n"
             for number, mac_address in enumerate(sorted(mac_addresses))
         )
-        if hosts != self._hosts:
+        if hosts != self._written_hosts:
             self._write("hosts", hosts.encode())
-            self._hosts = hosts
+            self._written_hosts = hosts
             self._reload()
 
     async def run(self, settings: BootSettings, *, address: str, port: int, ready: Callable[[], None]) -> None:
@@ -84,7 +84,7 @@ class Dnsmasq:
         if not assigns_addresses:
             (self._folder / _UNCHECKED).unlink(missing_ok=True)
         elif not (_read_lease_file(self._folder) and (self._folder / "dnsmasq.conf").exists()):
-            # The lease file is empty, or dnsmasq has never run in this folder, so the file was copied here.
+            # The lease file is empty, or it was copied here: without `dnsmasq.conf`, dnsmasq has never run here.
             self._write(_UNCHECKED, b"")
         self._write("dnsmasq.conf", os.fsencode(text))
         self._write("tftp/grub/grub.cfg", grub_config(address=address, port=port).encode())
@@ -101,7 +101,7 @@ class Dnsmasq:
                         self._log(line)
                     if self._process_id is None and b"started, version" in output:
                         self._process_id = running.process_id
-                        self._reload()
+                        self._reload()  # `allow` may have rewritten the hosts file while dnsmasq was starting
                         ready()
             finally:
                 self._process_id = None
@@ -158,7 +158,7 @@ def configuration(settings: BootSettings, *, folder: Path, address: str, port: i
         # A change of user would clear the parent-death signal, which kills dnsmasq when the agent dies.
         "user=root",
         "group=root",
-        "port=0",
+        "port=0",  # no DNS
         f"interface={settings.interface}",
         "except-interface=lo",
         "bind-interfaces",
@@ -174,7 +174,7 @@ def configuration(settings: BootSettings, *, folder: Path, address: str, port: i
         "dhcp-match=set:bios,option:client-arch,0",
         "dhcp-match=set:uefi,option:client-arch,7",
         "dhcp-match=set:uefi,option:client-arch,9",
-        "tag-if=set:shim,tag:known-othernet",
+        "tag-if=set:shim,tag:known-othernet",  # a machine with Secure Boot: see `Dnsmasq.allow`
         "dhcp-ignore=tag:firmware,tag:!known,tag:!shim",
         "dhcp-ignore=tag:firmware,tag:!bios,tag:!uefi",
         "dhcp-ignore=tag:unsupported",
@@ -190,20 +190,20 @@ def configuration(settings: BootSettings, *, folder: Path, address: str, port: i
 
 
 def _networks(settings: BootSettings) -> Iterator[str]:
-    addresses = 0
+    address_count = 0
     for number, network in enumerate(settings.networks):
-        if network.range is None:
+        if network.range is None:  # another DHCP server assigns the addresses, and dnsmasq adds only the boot options
             yield f"dhcp-range=set:proxy,{network.cidr.network_address},proxy,{network.cidr.netmask}"
             continue
         first, last = network.range
-        addresses += int(last) - int(first) + 1
+        address_count += int(last) - int(first) + 1
         yield f"dhcp-range=set:network{number},{first},{last},{network.cidr.netmask},{_ADDRESS_LEASE}"
         if network.router is not None:
             yield f"dhcp-option=tag:network{number},option:router,{network.router}"
         if network.dns:
             yield f"dhcp-option=tag:network{number},option:dns-server,{','.join(map(str, network.dns))}"
-    if addresses:
-        yield f"dhcp-lease-max={addresses}"
+    if address_count:
+        yield f"dhcp-lease-max={address_count}"
         yield "dhcp-authoritative"
         # Firmware, ramdisk and system send different client ids, and would each take an address for ever.
         yield "dhcp-ignore-clid"

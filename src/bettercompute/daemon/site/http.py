@@ -112,10 +112,10 @@ async def _handle_connection(
     # So `drain` returns only when the kernel has everything, and the connection can be dropped without loss.
     writer.transport.set_write_buffer_limits(0)
     try:
-        head = await _read(reader)
+        head = await _read_request_head(reader)
     except h11.RemoteProtocolError:
         return await _send(writer, error_response(HTTPStatus.BAD_REQUEST, "this is not an HTTP request"))
-    if head is None:
+    if head is None:  # the client has disconnected without a request
         return None
     if head.method != b"GET":
         return await _send(writer, Response(b"", HTTPStatus.METHOD_NOT_ALLOWED), "allow: GET")
@@ -125,13 +125,14 @@ async def _handle_connection(
     if not isinstance(response.body, Path):
         return await _send(writer, response)
     with contextlib.suppress(FileNotFoundError), response.body.open("rb", buffering=0) as file:
-        wanted = _RANGE.fullmatch(dict(head.headers).get(b"range", b""))
-        return await _send_file(writer, file, first_byte=int(wanted[1]) if wanted else None, chunk_lock=chunk_lock)
+        byte_range = _RANGE.fullmatch(dict(head.headers).get(b"range", b""))
+        first_byte = int(byte_range[1]) if byte_range else None
+        return await _send_file(writer, file, first_byte=first_byte, chunk_lock=chunk_lock)
     log.warning("a file is gone from the cache: cancel the workflow and begin again", file=str(response.body))
     return await _send(writer, error_response(HTTPStatus.NOT_FOUND, "the file is gone from the site agent's cache"))
 
 
-async def _read(reader: asyncio.StreamReader) -> h11.Request | None:
+async def _read_request_head(reader: asyncio.StreamReader) -> h11.Request | None:
     connection = h11.Connection(h11.SERVER, max_incomplete_event_size=_REQUEST_BYTES_MAX)
     async with asyncio.timeout(_REQUEST_TIMEOUT_S):
         while (event := connection.next_event()) is h11.NEED_DATA:
@@ -159,6 +160,7 @@ async def _send_file(
     else:
         await _send(writer, Response(b"", HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE), f"content-range: bytes */{size}")
         return
+    # Take the socket over from asyncio's transport, so that this function can wait on it and call `os.sendfile`.
     with writer.get_extra_info("socket").dup() as connection:
         writer.transport.abort()  # the duplicated socket keeps the connection open
         offset = first_byte or 0

@@ -82,18 +82,18 @@ class SitePart:
     def __init__(self, node: SiteDependencies) -> None:
         self.bmcs = BmcControl()
         self._node = node
-        self._changed = asyncio.Event()
+        self._report_due = asyncio.Event()  # set when a lease or a sighting has changed
         # Set when dnsmasq's list of machines that may boot needs an update.
         self._dnsmasq_update_due = asyncio.Event()
         stored = node.documents
         now_ms = node.server_time_ms
-        self._leases = Leases(stored=stored.get(_LEASES_DOCUMENT, b""), now_ms=now_ms, changed=self._changed.set)
+        self._leases = Leases(stored=stored.get(_LEASES_DOCUMENT, b""), now_ms=now_ms, changed=self._report_due.set)
         self._sightings = Sightings(
-            stored=stored.get(_SIGHTINGS_DOCUMENT, b""), now_ms=now_ms, changed=self._changed.set
+            stored=stored.get(_SIGHTINGS_DOCUMENT, b""), now_ms=now_ms, changed=self._report_due.set
         )
         self._settings: BootSettings | None = None
-        self._cache: BootCache
-        self._problem = ""
+        self._cache: BootCache  # `start` makes it
+        self._problem = ""  # why the boot server is down; empty while it serves
         self._first_attempt_done = asyncio.Event()
         self._secret_slots = asyncio.Semaphore(_SECRET_REQUESTS_MAX)
         self._tasks: list[asyncio.Task[None]] = []
@@ -134,7 +134,7 @@ class SitePart:
 
     def converge(self, spec: messages.NodeSpec) -> str:
         """Raise `SectionFailed` if the spec has leases that the agent cannot serve. An empty section converges."""
-        if not spec.site.value:
+        if not spec.site.value:  # `site` is a protobuf `Any`, and `value` is its serialized content
             return ""
         if refusal := self._refusal():
             raise refusal
@@ -251,16 +251,16 @@ class SitePart:
     def _on_boot_request(self, request: BootRequest) -> None:
         if (lease := self._leases.bootable(request.mac_address)) is not None:
             self._leases.note(lease, "dhcp")
-        elif self._leases.unexpired(request.mac_address) is None:
+        elif self._leases.unexpired(request.mac_address) is None:  # a machine with a used-up lease is no sighting
             self._sightings.note(request)
 
     async def _store_leases(self) -> None:
-        self._dnsmasq_update_due.set()
+        self._dnsmasq_update_due.set()  # a lease may have used up its last boot
         await self._node.starter.write(PutDocument(_LEASES_DOCUMENT, self._leases.status().SerializeToString()))
 
     async def _keep_reporting(self) -> None:
         while True:
-            await wait_for_event(self._changed, timeout_s=None)
+            await wait_for_event(self._report_due, timeout_s=None)
             self._node.conditions.changed()  # triggers a status report, which calls `add_to_report`
             try:
                 await self._store_leases()

@@ -91,7 +91,10 @@ class NodeSpec:
         self.desired.stored_with = self._approval_records
 
     async def allow(self, host: messages.HostSection, *, instances: bool = False) -> None:
-        """Store values that approvers have signed, and apply the ones that are in the current spec."""
+        """Store values that approvers have signed, and apply the ones that are in the current spec.
+
+        With `instances`, they have also approved that this node hosts instances and takes bookings.
+        """
         documents = [self._allowed.allow(host)]
         if instances:
             documents.append(self._allowed.allow_instances())
@@ -121,7 +124,8 @@ class NodeSpec:
             check_power(self._config().access, power)
         except Refused as refusal:
             return SectionFailed(refusal.reason, refusal.message)
-        if self._allowed.hosts_instances():
+        is_approved = self._allowed.hosts_instances()
+        if is_approved:
             return None
         fix = "`better-compute approve` lists the request; if there is none, run `capacity enable` again"
         return SectionFailed(TunnelReason.APPROVAL_REQUIRED, f"approvers must let this node {action}: {fix}")
@@ -176,7 +180,8 @@ class NodeSpec:
         """Give each unit the section `host`, or None if the unit is absent or refused, or the section is invalid."""
         self._notify_section_workers()
         host = body.full.host
-        units_to_apply = set() if faults(body.full, "host") else {field.name for field, _ in host.ListFields()}
+        is_invalid = bool(faults(body.full, "host"))
+        units_to_apply = set() if is_invalid else {field.name for field, _ in host.ListFields()}
         self._refused_units = {
             name: refusal for name in sorted(units_to_apply) if (refusal := self._unit_refusal(host, name)) is not None
         }
@@ -203,8 +208,8 @@ class NodeSpec:
         )
 
     def _unit_problems(self) -> list[SectionFailed]:
-        running = [problem for unit in self._units.values() if (problem := unit.problem) is not None]
-        return [*self._refused_units.values(), *running]
+        task_problems = [problem for unit in self._units.values() if (problem := unit.problem) is not None]
+        return [*self._refused_units.values(), *task_problems]
 
     def _changed(self) -> None:
         self._intervals.changed()

@@ -166,7 +166,8 @@ class DesiredState:
             return None
         verdict = self._evaluate(body)
         # A signed patch covers the whole spec only if it has the hash of the result, or its base was signed too.
-        signed = bool(roots) and (body.HasField("full") or bool(body.spec_sha256) or self.signed)
+        covers_whole_spec = body.HasField("full") or bool(body.spec_sha256) or self.signed
+        signed = bool(roots) and covers_whole_spec  # without roots, no signature was checked
         if verdict is SpecVerdict.TAKE and body.HasField("patch"):
             body, verdict = self._apply_patch(body)
         if verdict is SpecVerdict.TAKE:
@@ -179,7 +180,7 @@ class DesiredState:
             self._due.set()  # a duplicate: retry, in case this generation has not converged
         else:
             self._refuse(verdict, body.generation)
-        if verdict in ASK_FOR_FULL:
+        if verdict in ASK_FOR_FULL:  # such as a patch that does not fit the stored spec
             return messages.SpecRequest(held_generation=self._body.generation, reason=verdict.value)
         return None
 
@@ -271,7 +272,7 @@ class DesiredState:
         """Apply a patch. The result must have the hash that the sender computed."""
         patched = messages.DesiredStateBody()
         patched.CopyFrom(body)
-        patched.full.CopyFrom(merge(self._body.full, body.patch))
+        patched.full.CopyFrom(merge(self._body.full, body.patch))  # this clears `patch`, which is in the same oneof
         if body.spec_sha256 and spec_sha256(patched.full) != body.spec_sha256:
             return body, SpecVerdict.HASH_MISMATCH
         return patched, SpecVerdict.TAKE
@@ -291,7 +292,7 @@ class DesiredState:
                 if present:
                     states.append(_unsupported(name, number))
                 continue
-            # An absent section is reconciled too, but its state is not reported.
+            # An absent section is reconciled too, which restores the host's own settings. Its state is not reported.
             state = _converge_section(section, spec, name=name, number=number)
             if present:
                 states.append(state)

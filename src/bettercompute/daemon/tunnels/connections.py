@@ -125,12 +125,12 @@ async def relay(stream: TunnelStream, connection: socket.socket, *, half_close: 
     """
     loop, input_ended = asyncio.get_running_loop(), asyncio.Event()
 
-    async def send_input() -> None:
+    async def client_to_server() -> None:
         while True:
             frame = await stream.receive()
             try:
                 match frame.WhichOneof("frame"):
-                    case "data" if not input_ended.is_set():
+                    case "data" if not input_ended.is_set():  # later data is read and dropped
                         await loop.sock_sendall(connection, frame.data.data)
                     case "input_end":
                         connection.shutdown(socket.SHUT_WR)
@@ -139,7 +139,7 @@ async def relay(stream: TunnelStream, connection: socket.socket, *, half_close: 
                 # The server has stopped reading. Data that it has already sent is still relayed.
                 input_ended.set()
 
-    async def send_output() -> messages.TunnelClosed:
+    async def server_to_client() -> messages.TunnelClosed:
         try:
             while data := await loop.sock_recv(connection, DATA_BYTES_MAX):
                 await stream.send(messages.TunnelFrame(data=messages.TunnelData(data=data)))
@@ -151,9 +151,9 @@ async def relay(stream: TunnelStream, connection: socket.socket, *, half_close: 
         return messages.TunnelClosed()
 
     try:
-        closed = await run_with_background(send_output(), send_input())
+        closed = await run_with_background(server_to_client(), client_to_server())
     except BaseException:
-        reset_socket(connection)
+        reset_socket(connection)  # after a normal close, the server would take its cut-off input for complete
         raise
     finally:
         connection.close()

@@ -63,21 +63,21 @@ class InstanceTunnels:
         with _find_instance_and_map_errors(request.instance, hosted) as (spec, host):
             if isinstance(request, DiskRequest):
                 return await tunnel_disk(stream, request, spec, host)
-            return await self._run(stream, request, spec, host)
+            return await self._run_console_or_port(stream, request, spec, host)
 
-    async def _run(
+    async def _run_console_or_port(
         self,
         stream: TunnelStream,
         request: ConsoleRequest | SshRequest | TcpRequest,
         spec: messages.InstanceSpec,
         hosted: HostedInstances,
     ) -> messages.TunnelClosed:
-        if isinstance(request, ConsoleRequest) and request.name == "log":
+        if isinstance(request, ConsoleRequest) and request.name == "log":  # a stopped instance has a log, too
             if data := await hosted.read_log(spec.allocation_id, DATA_BYTES_MAX):
                 await stream.send(messages.TunnelFrame(data=messages.TunnelData(data=data[-DATA_BYTES_MAX:])))
             return messages.TunnelClosed()
         _check_running(spec)
-        if not isinstance(request, ConsoleRequest):
+        if not isinstance(request, ConsoleRequest):  # TCP or SSH
             port = request.port if isinstance(request, TcpRequest) else _SSH_PORT
             return await relay(stream, await hosted.connect(spec, port))
         if request.name == "vnc":

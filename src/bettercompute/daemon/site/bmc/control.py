@@ -190,7 +190,9 @@ class BmcControl:
             raise HandlerFailed("invalid-payload", str(error)) from None
         visit = _Visit(context, address, target, contact, self._pace)
         references = [reference for reference in (target.next_password_ref, target.password_ref) if reference]
-        if rotation:  # it tries the old password first: that should still be valid, which avoids a failed login
+        # Other commands try the new password first, if there is one. A rotation has yet to set it, so it tries the old
+        # one first, which avoids a failed login.
+        if rotation:
             references.reverse()
         total_s = max(context.timeout_ms / 1000 - _MARGIN_S, _MARGIN_S)
         log_out_s = min(_LOG_OUT_S, total_s / 5)
@@ -287,7 +289,7 @@ class _Visit:
         self._target = target
         self._pace = pace
         self._passwords: dict[str, bytes] = {}
-        self._has_logged_in = self._has_switched = self._has_cut_power = self._has_repeated_login = False
+        self._has_logged_in = self._has_sent_switch = self._has_cut_power = self._has_repeated_login = False
 
     async def begin(self, references: Sequence[str], *, rotation: messages.site.BmcRotatePayload | None) -> None:
         """Log in, and compare the BMC with the machine."""
@@ -302,7 +304,10 @@ class _Visit:
         self._check_cancelled()
 
     async def _log_in_with_fallback(self, references: Sequence[str]) -> None:
-        """Try every password before using sessions, so that a BMC that needs no session gets no extra failed login."""
+        """Log in. If a Redfish BMC refuses Basic authentication, try again with a session.
+
+        Every password is tried before that, so that a BMC that needs no session gets no extra failed login.
+        """
         try:
             await self.log_in(references)
         except HandlerFailed as refusal:
@@ -364,6 +369,7 @@ class _Visit:
     def explained(self, failure: HandlerFailed, *, switches: bool) -> HandlerFailed:
         """Return a failure that also says what has become of the power, if the command `switches` it."""
         if self._is_left_off():
+            # `contact.power` is empty while it is unknown whether the BMC has acted.
             ending = f"The machine {'is' if self.contact.power else 'may be'} left off: run `machines power NAME on`"
         elif self._is_power_unconfirmed():
             ending = "The BMC may have switched the machine: run `machines power NAME status`"
@@ -395,13 +401,13 @@ class _Visit:
         """Wait while the machine is in a state in which a switch may be lost. Return whether it has left that."""
 
         async def has_ended() -> bool:
-            if not self._has_switched:
+            if not self._has_sent_switch:
                 self._check_cancelled()
             return await self._with_retries(self._read_power) not in _CONFLICTING_STATES[to]
 
         if self.power is not None and self.power not in _CONFLICTING_STATES[to]:
             return True
-        return await self._until(has_ended, self._pace.transition_s)
+        return await self._poll_until(has_ended, self._pace.transition_s)
 
     async def switch(self, to: Switch) -> None:
         """Reach a power state. "Powering on" counts as on after the wait: some BMCs report it for a whole boot."""
@@ -411,8 +417,8 @@ class _Visit:
 
         await self._start_switching(to)
         if to is Switch.SOFT_OFF:
-            await self._until(reached, self._pace.shutdown_s)
-        elif not await self._until(reached, self._pace.power_s) and self.power not in _REACHED_STATES[to]:
+            await self._poll_until(reached, self._pace.shutdown_s)
+        elif not await self._poll_until(reached, self._pace.power_s) and self.power not in _REACHED_STATES[to]:
             assert self.power is not None, "it has just been read"
             is_stuck = to is Switch.ON and self.power is Power.PAUSED
             raise HandlerFailed(
@@ -424,7 +430,8 @@ class _Visit:
     async def _start_switching(self, to: Switch) -> None:
         """Return when the BMC has agreed or acted. It may refuse to switch off what is off, so each try reads first."""
 
-        async def ask() -> BmcTimeout | None:
+        async def send_if_needed() -> BmcTimeout | None:
+            """Return a timeout instead of raising it, so that `_with_retries` does not send the switch again."""
             if await self._read_power() not in _REACHED_STATES[to]:
                 try:
                     await self._send(to)
@@ -437,22 +444,23 @@ class _Visit:
 
         for tries in itertools.count(1):
             try:
-                silence = await self._with_retries(ask, at_least_s=self._pace.power_s)
+                silence = await self._with_retries(send_if_needed, at_least_s=self._pace.power_s)
             except HandlerFailed as failure:
-                # No reading since the switch request: the BMC may have acted on the request despite the failure.
-                if self.power is None and failure.reason not in {AUTH, UNREACHABLE}:
+                # The BMC may have acted on the request despite the failure.
+                unread_since_request = self.power is None
+                if unread_since_request and failure.reason not in {AUTH, UNREACHABLE}:
                     with contextlib.suppress(HandlerFailed):
                         if await self._read_power() in _REACHED_STATES[to]:
                             return
                 raise
             # The request is not repeated at once. If the BMC then acted on both, the late one could undo a cycle.
-            if silence is None or await self._until(has_acted, self._pace.power_s):
+            if silence is None or await self._poll_until(has_acted, self._pace.power_s):
                 return
             if tries == _UNANSWERED_SWITCHES_MAX:
                 raise silence
 
     async def _send(self, to: Switch) -> None:
-        self._has_switched = True
+        self._has_sent_switch = True
         self.power, self.contact.power, self.contact.power_detail = None, "", ""
         await self.bmc.switch(to)
         if to is Switch.OFF:
@@ -461,7 +469,7 @@ class _Visit:
 
     async def _read_power(self) -> Power:
         self.power = power = await self.bmc.power()
-        self._has_cut_power |= self._has_switched and power is Power.OFF
+        self._has_cut_power |= self._has_sent_switch and power is Power.OFF
         self.contact.power = "off" if power is Power.OFF else "on"
         self.contact.power_detail = "" if power in {Power.ON, Power.OFF} else power.value
         return power
@@ -484,7 +492,7 @@ class _Visit:
         return refusal.reason == REFUSED
 
     def _is_power_unconfirmed(self) -> bool:
-        return self._has_switched and self.power is None
+        return self._has_sent_switch and self.power is None
 
     def _is_changing_power(self) -> bool:
         return self._is_left_off() or self._is_power_unconfirmed()
@@ -504,7 +512,7 @@ class _Visit:
         async def cleared() -> bool:
             return not await self._boots_from_network()
 
-        # One answer with empty values must not leave the machine to boot from the network for ever.
+        # Read twice: one answer with empty values must not leave the machine to boot from the network for ever.
         if await cleared() and await cleared():
             return
         problem = "the BMC keeps the boot from the network: clear it on its web page"
@@ -521,7 +529,7 @@ class _Visit:
             except BmcTimeout:
                 # The override is written again in any case, because it has several parts. Wait first, so that no
                 # part of the unanswered write takes effect after the boot.
-                await self._until(shows, self._pace.power_s)
+                await self._poll_until(shows, self._pace.power_s)
                 raise
 
         failure = HandlerFailed("override-ignored", problem)
@@ -529,7 +537,7 @@ class _Visit:
             await self._with_retries(attempt)
         except BmcTimeout as silence:
             failure = silence
-        if not await self._until(shows, self._pace.setting_s):
+        if not await self._poll_until(shows, self._pace.setting_s):
             raise failure
 
     async def change_password(self) -> None:
@@ -555,31 +563,31 @@ class _Visit:
             raise
 
     async def _replace_password(self, old: str, new: str) -> None:
-        """Set the password `new`, and find out by logging in which of the two the BMC takes. Both are references.
-
-        `refusal` is raised if the BMC keeps the old password.
-        """
+        """Set the password `new`, and find out by logging in which of the two the BMC takes. Both are references."""
         password = await self._password(new)
-        refusal = HandlerFailed(REFUSED, "the BMC has accepted the new password, but still takes only the old one")
+        why_unchanged = HandlerFailed(
+            REFUSED, "the BMC has accepted the new password, but still takes only the old one"
+        )
         wait_s = self._pace.password_s
-        self.contact.password_reference = ""
+        self.contact.password_reference = ""  # which password is valid is unknown until a login succeeds
         try:
             await self._with_retries(partial(self.bmc.set_password, password))
         except BmcTimeout as silence:
-            refusal = silence
+            why_unchanged = silence
         except HandlerFailed as failure:
             if failure.reason == UNREACHABLE:
                 raise
-            refusal, wait_s = failure, 0  # after a clear refusal, there is no late change to wait for
+            why_unchanged = failure
+            wait_s = 0  # after a clear refusal, there is no late change to wait for
         await asyncio.sleep(self._pace.pause_s)  # some BMCs answer before the password takes effect
-        if not await self._refuses(new):
+        if not await self._login_is_refused(new):
             return
         # Three wrong logins in a row may lock the account. So poll a slow BMC with the old password until it refuses
         # that, and only then try the new one again.
-        if refusal.reason != AUTH and not await self._refuses(old):
-            if not await self._until(partial(self._refuses, old), wait_s):
-                raise refusal
-            if not await self._refuses(new):
+        if why_unchanged.reason != AUTH and not await self._login_is_refused(old):
+            if not await self._poll_until(partial(self._login_is_refused, old), wait_s):
+                raise why_unchanged
+            if not await self._login_is_refused(new):
                 return
         raise HandlerFailed(
             AUTH,
@@ -618,7 +626,7 @@ class _Visit:
                 f"{action}: add the machine with its serial, or inspect it",
             )
 
-    async def _refuses(self, reference: str) -> bool:
+    async def _login_is_refused(self, reference: str) -> bool:
         """Try to log in, and return whether the BMC refuses this password."""
         self.contact.password_reference = ""
         try:
@@ -671,7 +679,7 @@ class _Visit:
                     raise
             await asyncio.sleep(self._pace.pause_s)
 
-    async def _until(self, condition: Callable[[], Awaitable[bool]], seconds: float) -> bool:
+    async def _poll_until(self, condition: Callable[[], Awaitable[bool]], seconds: float) -> bool:
         clock = asyncio.get_running_loop().time
         deadline = clock() + seconds
         while not await condition():

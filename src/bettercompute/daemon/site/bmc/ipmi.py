@@ -91,7 +91,7 @@ _RESEND_S, _SLOW_RESEND_S = 2, 10
 
 # ipmitool ends its console when its input ends, and then frees it for the next viewer. A signal would leave it taken.
 # So this wrapper ignores SIGTERM, and connects ipmitool to two pipes.
-_CONSOLE_SCRIPT: Final = 'trap "" TERM; exec "$@" </dev/fd/{keys} >/dev/fd/{screen}'
+_CONSOLE_SCRIPT: Final = 'trap "" TERM; exec "$@" </dev/fd/{stdin} >/dev/fd/{stdout}'
 # This console is read-only, so the banner's advice about keys would mislead.
 _CONSOLE_BANNER: Final = re.compile(rb"\A\[SOL Session operational[^\n]*\n")
 # The console ends this long before its command would time out.
@@ -112,8 +112,8 @@ class IpmiBmc:
         self._password = b""
         self._cipher_suite = _CIPHER_SUITE
         self._is_slow = False
-        # `_displaced`: a newer viewer wants the console. `_left`: this viewer has released it.
-        self._displaced, self._left = asyncio.Event(), asyncio.Event()
+        self._displaced = asyncio.Event()  # a newer viewer wants the console
+        self._console_released = asyncio.Event()
         self._console_until = asyncio.get_running_loop().time() + context.timeout_ms / 1000 - _CONSOLE_MARGIN_S
 
     async def log_in(self, password: bytes) -> None:
@@ -126,7 +126,7 @@ class IpmiBmc:
             )
         self._password = password
         outcome = await self._run(*_raw(_GET_DEVICE_ID))
-        if outcome.exit_code and b"in open session response" in outcome.stderr:
+        if outcome.exit_code and b"in open session response" in outcome.stderr:  # the BMC lacks the cipher suite
             self._cipher_suite = _OLDER_CIPHER_SUITE
             outcome = await self._run(*_raw(_GET_DEVICE_ID))
         self._output_or_raise(outcome)
@@ -218,39 +218,38 @@ class IpmiBmc:
                 await older.leave_console()
             await self._run_console()
         finally:
-            self._left.set()
+            self._console_released.set()
             if viewers.get(self._address) is self:
                 del viewers[self._address]
 
     async def leave_console(self) -> None:
         """End `console`, and return when it has ended."""
         self._displaced.set()
-        await self._left.wait()
+        await self._console_released.wait()
 
     async def _run_console(self) -> None:
         # The BMC keeps its console reserved for a viewer that has vanished, so release it. The command fails
         # harmlessly if the console is free.
         await self._run("sol", "deactivate", admin=True)
-        # Each pair is (read end, write end). ipmitool reads `keys` and writes `screen`. Closing `keyboard` ends it.
-        keys, keyboard = os.pipe()
-        display, screen = os.pipe()
-        showing = asyncio.create_task(self._show(ProgramOutput(display)))
+        stdin_read, stdin_write = os.pipe()
+        stdout_read, stdout_write = os.pipe()
+        showing = asyncio.create_task(self._show(ProgramOutput(stdout_read)))
         ending = asyncio.create_task(self._wait_for_end())
-        ending.add_done_callback(lambda _: os.close(keyboard))
+        ending.add_done_callback(lambda _: os.close(stdin_write))  # the end of its input ends ipmitool
         try:
             outcome = await self._run(
                 *("sol", "activate"),
                 admin=True,
-                wrapper=("sh", "-c", _CONSOLE_SCRIPT.format(keys=keys, screen=screen), "sh"),
-                inherited=(keys, screen),
+                wrapper=("sh", "-c", _CONSOLE_SCRIPT.format(stdin=stdin_read, stdout=stdout_write), "sh"),
+                inherited=(stdin_read, stdout_write),
                 timeout_s=self._context.timeout_ms / 1000,
                 heeds_cancel=True,
             )
             ended_by_us = ending.done()
         finally:
             ending.cancel()
-            os.close(keys)
-            os.close(screen)
+            os.close(stdin_read)
+            os.close(stdout_write)
             await showing
         if self._displaced.is_set():
             raise HandlerFailed("console-closed", "a BMC has one console, and a newer `machines console` has taken it")
@@ -332,6 +331,7 @@ class IpmiBmc:
         """Return the error of a failed run. Quote only known lines: with -v, others may show a password's bytes."""
         url = self._address.url
         reason, line = _classify_failure(outcome)
+        # The request may have been sent, so the BMC may have acted on it. `BmcTimeout` tells the caller that.
         if reason == UNREACHABLE and not _NO_SESSION.search(outcome.stderr):
             return BmcTimeout(f"{url} has not answered a request in time: try again, or restart the BMC")
         sentences = {

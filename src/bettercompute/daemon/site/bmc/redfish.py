@@ -145,7 +145,8 @@ class RedfishBmc:
                 for parameter in (await self._http.get(link)).parts("Parameters"):
                     if parameter.text("Name") == "ResetType":
                         allowed = parameter.texts("AllowableValues")
-        reset_type = next((each for each in _RESET_TYPES[to] if each in allowed), _RESET_TYPES[to][0])
+        preferred = _RESET_TYPES[to]
+        reset_type = next((each for each in preferred if each in allowed), preferred[0])  # a BMC may list none
         if to is Switch.ON and self._system.text("PowerState") == "Paused":
             reset_type = "Resume" if "Resume" in allowed else "On"  # the button would shut it down
         try:
@@ -171,13 +172,15 @@ class RedfishBmc:
         try:
             await self._write_override(holders, ["Pxe"], "Once", mode=mode)
         except BodyRefused:
-            if all(holder.part("Boot").body and _TARGET not in holder.part("Boot").body for holder in holders):
+            boots = [holder.part("Boot").body for holder in holders]
+            lacks_override = all(boot and _TARGET not in boot for boot in boots)  # an empty `Boot` proves nothing
+            if lacks_override:
                 raise BmcUnsupported(
                     "the BMC has no boot override: put the network first in the machine's boot order, and work "
                     "without the BMC by `machines add NAME --bmc ''`"
                 ) from None
             raise
-        if not mode:
+        if not mode:  # the BMC reports no mode, and none was written
             return
         # Some BMCs fall back to `Legacy` with every write that names no mode, so read the mode back.
         holders = await self._override_holders()
@@ -190,7 +193,7 @@ class RedfishBmc:
         return any(_is_from_network(holder.part("Boot")) for holder in await self._override_holders())
 
     async def clear_boot_override(self) -> None:
-        """Disable the override. Some BMCs do that only while it has a target."""
+        """Disable the override. Some BMCs do that only while it has a target, so `Pxe` is tried after `None`."""
         holders = await self._override_holders()
         # A BMC that has turned `Once` into `Continuous` may have no real override, but only a first boot device. If
         # disabling does not work there, select the disk instead.
@@ -255,6 +258,7 @@ class RedfishBmc:
             if account.text("UserName") == self._target.user:
                 return account
         problem = f"the BMC lists no account {shown(self._target.user)}: is it a local one?"
+        # An account that was too busy to be read may be ours, so prefer that error, which the caller retries.
         raise next((failure for failure in read_errors if failure.reason == BUSY), HandlerFailed(BAD_ANSWER, problem))
 
     async def _find_system(self) -> Resource:
@@ -307,8 +311,8 @@ class RedfishBmc:
             )
         chosen = candidates[best[0]]
         only_mac_addresses = BmcIdentity(mac_addresses=chosen.mac_addresses)
-        is_certain = self._match(chosen) == "uuid" or self._match(only_mac_addresses)
-        if _has_twin(best[0], unread_paths) and not is_certain:
+        matches_uuid_or_mac = self._match(chosen) == "uuid" or self._match(only_mac_addresses)
+        if _has_twin(best[0], unread_paths) and not matches_uuid_or_mac:
             raise read_errors[0]  # the unreadable system may have the same serial
         return systems[best[0]]
 
@@ -360,11 +364,12 @@ class RedfishBmc:
         An unchanged mode is first left out, because some BMCs refuse it and others start a job for it. It is
         included in the next attempt, because still others demand it.
         """
-        modes = [{}, {_MODE: mode}] if mode else [{}]
+        mode_fields = [{}, {_MODE: mode}] if mode else [{}]
         if _mode(holders) not in {"", mode}:  # the mode must change, so the first attempt includes it
-            modes.reverse()
+            mode_fields.reverse()
+        attempts = [{_TARGET: target, _ENABLED: enabled, **field} for target in targets for field in mode_fields]
         refusals = []
-        for boot in ({_TARGET: target, _ENABLED: enabled, **mode_field} for target in targets for mode_field in modes):
+        for boot in attempts:
             try:
                 return await self._http.patch(holders[-1], {"Boot": boot})
             except BodyRefused as refusal:
@@ -403,7 +408,10 @@ def _links(collection: Resource) -> list[str]:
 
 
 def _has_twin(path: str, others: Iterable[str]) -> bool:
-    """Return whether another system's path differs only in digits, as for the nodes of a blade but not a baseboard."""
+    """Return whether another system's path differs from this one only in digits.
+
+    The nodes of one blade have such paths, and may report the same UUID or serial. A GPU baseboard's path differs more.
+    """
     return any(other != path and re.sub("[0-9]", "", other) == re.sub("[0-9]", "", path) for other in others)
 
 

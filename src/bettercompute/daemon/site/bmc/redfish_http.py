@@ -150,7 +150,7 @@ class RedfishHttp:
         self._pin = pin
         self._authorization: dict[str, str] = {}
         self._session_link = ""
-        self._reopen_session: Callable[[], Awaitable[None]] | None = None
+        self._reopen_session: Callable[[], Awaitable[None]] | None = None  # None until a session login was tried
         self._secrets: list[str] = []
         self._tls = self._pinned_context()
 
@@ -302,7 +302,7 @@ class RedfishHttp:
         return f" ({text})" if text else ""
 
     def _redacted(self, text: str) -> str:
-        for secret in sorted(filter(None, self._secrets), key=len, reverse=True):
+        for secret in sorted(filter(None, self._secrets), key=len, reverse=True):  # one may contain a shorter one
             text = text.replace(secret, "***")
         return printable(text[:_EXPLANATION_CHARACTERS_MAX])
 
@@ -330,6 +330,7 @@ class RedfishHttp:
         raise HandlerFailed(BAD_ANSWER, f"{self._name} redirects more than {_REDIRECTS_MAX} times")
 
     def _resolve(self, base: httpx.URL, link: str) -> httpx.URL:
+        """Return the URL of a link. Refuse one that leaves this BMC, because the request would carry the login."""
         origin = self._origin
         try:
             url = base.join(link) if 0 < len(link) <= _LINK_CHARACTERS_MAX else None
@@ -357,8 +358,8 @@ class RedfishHttp:
 
         sent = {name: "..." if "Password" in name else value for name, value in (body or {}).items()}
         question = f"{method} {url.raw_path.decode()}" + (f" {json.dumps(sent)}" if sent else "")
-        ask = partial(self._exchange, method, url, body, etag)
-        return await query_or_replay(question, ask, store=store, load=load, absent={"status": HTTPStatus.NOT_FOUND})
+        send = partial(self._exchange, method, url, body, etag)
+        return await query_or_replay(question, send, store=store, load=load, absent={"status": HTTPStatus.NOT_FOUND})
 
     async def _exchange(self, method: str, url: httpx.URL, body: Mapping[str, Any] | None, etag: str) -> _Answer:
         headers = {
@@ -424,10 +425,13 @@ class RedfishHttp:
             )
         cause = _root_cause(error)
         why = os.strerror(cause.errno) if isinstance(cause, ConnectionError) and cause.errno else str(cause)
-        kind = HandlerFailed if isinstance(cause, ConnectionRefusedError) else _Dropped
-        return kind(UNREACHABLE, f"the connection to {self._name} failed: {self._redacted(why) or 'it was closed'}")
+        message = f"the connection to {self._name} failed: {self._redacted(why) or 'it was closed'}"
+        if isinstance(cause, ConnectionRefusedError):  # nothing was sent, and an immediate retry would not help
+            return HandlerFailed(UNREACHABLE, message)
+        return _Dropped(UNREACHABLE, message)
 
     def _pinned_context(self) -> ssl.SSLContext:
+        """Return a TLS context that checks the pin during the handshake, so before a password is sent."""
         check = self._check_certificate
 
         class Pinned(ssl.SSLObject):
