@@ -170,7 +170,9 @@ def _remove_stale_folders(parent: Path) -> None:
             if leftover.is_symlink() or leftover.stat().st_uid != os.getuid():
                 continue
             # A folder without a lock file is new, or another process was killed while removing it.
-            create = os.O_CREAT if time.time() - leftover.stat().st_mtime > LOCKED_WITHIN_S else 0
+            # For a new one, `open` must fail, so that the folder is left to the stack that is about to lock it.
+            is_old = time.time() - leftover.stat().st_mtime > LOCKED_WITHIN_S
+            create = os.O_CREAT if is_old else 0
             lock = os.open(leftover / "lock", os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | create, 0o600)
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -224,9 +226,9 @@ async def dev_stack(
         running = await parts.enter_async_context(
             control_plane(config, dsn=dsn, roles=ALL_ROLES, world=world, log_level="warning", pid_folder=pid_folder)
         )
-        joined = [_write_node(folder, f"node-{number}", running, hosting) for number in range(1, nodes + 1)]
+        dev_nodes = [_write_node(folder, f"node-{number}", running, hosting) for number in range(1, nodes + 1)]
         agents = [] if hosting.ceph_folder is None else [_write_storage_agent(folder, running, hosting)]
-        await parts.enter_async_context(supervised([*joined, *agents], running, say=say))
+        await parts.enter_async_context(supervised([*dev_nodes, *agents], running, say=say))
         # Keep the saved ports even if one was busy this time, because machines that joined know only those.
         durable_files.replace_file(LocalFiles(), folder / PORTS_FILE, json.dumps(ports | saved_ports).encode())
         yield DevStack(
@@ -235,7 +237,7 @@ async def dev_stack(
             dsn=dsn,
             serving_ca=keys.path(f"{keyfiles.SERVING_CA}.pem"),
             serving_ca_pin=certificates.spki_sha256(serving_ca),
-            nodes=joined,
+            nodes=dev_nodes,
         )
 
 
@@ -251,7 +253,8 @@ def _config(folder: Path, ports: dict[str, int], given: ServerConfig | None, *, 
     )
     if given is None:
         return config
-    config = config.model_copy(update={"api": config.api.model_copy(update=given.api.model_dump(include=OF_API))})
+    api = config.api.model_copy(update=given.api.model_dump(include=OF_API))
+    config = config.model_copy(update={"api": api})
     is_api_honoured = given.api.model_fields_set <= OF_API
     honoured = CONFIGURABLE | ({"api"} if is_api_honoured else set())
     if ignored := sorted(given.model_fields_set - honoured):
@@ -285,7 +288,7 @@ async def supervised(nodes: list[DevNode], running: RunningServer, *, say: Say) 
 async def _keep_running(node: DevNode, *, say: Say) -> None:
     """Restart a node whenever it exits. Report the first exit, and report once more if it keeps exiting."""
     now = asyncio.get_running_loop().time
-    exits = 0
+    exits = 0  # since the start of the last steady run
     while node.process is not None:
         started_s = now()
         code = await node.process.wait()

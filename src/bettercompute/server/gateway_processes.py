@@ -93,7 +93,7 @@ class GatewayProcesses:
         self._reported_at_s: dict[int, float] = {}
         """When each number last reported, on the monotonic clock. An entry outlives its process."""
         self._is_alive = False
-        """What the last health check found."""
+        """What the last health check found, so that an outage is logged once."""
         self._tasks: list[asyncio.Task[None]] = []
         self._ports = contextlib.ExitStack()
 
@@ -179,10 +179,11 @@ class GatewayProcesses:
             except OSError as cause:
                 error = Unavailable(f"gateway process {assignment.number} cannot be started: {cause.strerror}")
             last_report = self._reports.pop(assignment.number, None)
-            if not first_start.done():
+            if not first_start.done():  # it has never reported, so `start` fails instead of retrying
                 first_start.set_result(error)
                 return
-            if loop.time() - began > _RESTART_MAX_S:
+            ran_steadily = loop.time() - began > _RESTART_MAX_S
+            if ran_steadily:
                 delay_s = _RESTART_S
             _log.error("starting a gateway process again", process=assignment.number, why=error.message, in_s=delay_s)
             if last_report is not None:

@@ -93,6 +93,7 @@ def make_unusable_key_finder(folder: Path, *, signs: bool) -> Callable[..., list
         needed_files += [f"{keyfiles.SERVING_CA}.pem", f"{keyfiles.COMMAND_ROOT}.pem"]
 
     def unusable(trusted: Sequence[TrustedKey], sealing_key_ids: frozenset[str] = frozenset()) -> list[str]:
+        """Check the folder as it is now against the keys that the database trusts, or has sealed secrets with."""
         used = [key for key in trusted if key.purpose in purposes and key.stage is not KeyStage.NEXT]
         needs = key_validation.KeyRequirements(
             trusted=used, sealing_key_ids=sealing_key_ids if opens_secrets else frozenset(), files=needed_files
@@ -139,7 +140,7 @@ def held_authorities(config: ServerConfig, *, signs: bool) -> Mapping[str, x509.
     stems = [kind.name + slot for kind in expiry.IN_KEY_FOLDER if kind not in unused for slot in SLOTS]
     by_name = {stem: folder.certificate(stem) for stem in stems if folder.path(f"{stem}.pem").is_file()}
     dsn_files = database_address.read(config.database.dsn).files if config.database.dsn else {}
-    # A kind's name is either a parameter of the DSN or the dotted path of a setting. Its value is the file's path.
+    # Certificates outside the key folder. A kind is named after the DSN parameter or dotted setting that has its path.
     for kind in (*expiry.CONFIGURED, *expiry.IN_DSN):
         path = dsn_files.get(kind.name) if kind in expiry.IN_DSN else attrgetter(kind.name)(config)
         if path:

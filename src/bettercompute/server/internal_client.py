@@ -153,16 +153,15 @@ class RemoteServices:
         except httpx.HTTPError as error:
             raise self._mark_unreachable(_explain(error)) from error
         refusal = _refusal(response)
-        has_message = response.status == httpx.codes.OK and response.media_type == MESSAGE_TYPE
-        if refusal is None and not has_message and response.status != httpx.codes.NO_CONTENT:
-            text = response.body[:300].decode("utf-8", "replace")
-            raise self._mark_unreachable(
-                f"HTTP {response.status}, which is not an answer of the join service: {text!a}"
-            )
         if refusal is not None:
             self._mark_reachable()
             raise refusal.as_error()
-        return response if has_message else None
+        if response.status == httpx.codes.OK and response.media_type == MESSAGE_TYPE:
+            return response
+        if response.status == httpx.codes.NO_CONTENT:
+            return None
+        text = response.body[:300].decode("utf-8", "replace")
+        raise self._mark_unreachable(f"HTTP {response.status}, which is not an answer of the join service: {text!a}")
 
     async def _request_with_retries(
         self, method: str, path: str, *, headers: Mapping[str, str], content: bytes | None

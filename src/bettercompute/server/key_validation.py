@@ -84,8 +84,9 @@ def find_faulty_files(files: Files, needs: KeyRequirements) -> set[str]:
 
 def find_unusable_files(files: Files, needs: KeyRequirements) -> set[str]:
     """Return the names of the files that are damaged, or lack a key that the database or a role needs."""
-    found = {name for name, data in files.items() if not is_loadable(name, data)}
-    found |= {name for name in needs.files if name in _STAGE_NAMES and not _digests_at_any_stage(files, name)}
+    damaged = {name for name, data in files.items() if not is_loadable(name, data)}
+    missing = {name for name in needs.files if name in _STAGE_NAMES and not _digests_at_any_stage(files, name)}
+    found = damaged | missing
     found |= _files_lacking_keys(files, _trusted_halves(needs))
     found |= _files_lacking_keys(files, _worker_halves(files, needs))
     if needs.sealing_key_ids - sealing_keys(files).keys():
@@ -107,6 +108,7 @@ def find_removed_root_keys(before: Files, after: Files) -> Files:
     roots = (
         name for name in before if name in _STAGE_NAMES and name.startswith(OFFLINE_KEYS) and name.endswith(".key")
     )
+    # A key whose content is in `after` under another name was only renamed by a rotation.
     return {name: before[name] for name in roots if name not in after and before[name] not in after.values()}
 
 
@@ -164,7 +166,8 @@ def _files_lacking_keys(files: Files, wanted: Iterable[tuple[str, str]]) -> set[
 def _required_keys(needs: KeyRequirements) -> Iterator[tuple[TrustedKey, str]]:
     """Yield the database's keys that the folder must have, with the suffixes of their usual files."""
     for key in needs.trusted:
-        if key.stage in _SUFFIXES and (key.stage is not KeyStage.PREVIOUS or key.purpose in _USED_UNTIL_RETIRED):
+        is_out_of_use = key.stage is KeyStage.PREVIOUS and key.purpose not in _USED_UNTIL_RETIRED
+        if key.stage in _SUFFIXES and not is_out_of_use:
             yield key, _SUFFIXES[key.stage]
 
 
@@ -206,12 +209,16 @@ def _worker_halves(files: Files, needs: KeyRequirements) -> Iterator[tuple[str, 
 
 
 def _other_halves(files: Files, needs: KeyRequirements) -> Iterator[tuple[str, str]]:
-    """Yield both files of each pair in use with the digest of each half that is there, so both must hold that key."""
+    """Yield the file names and digests that make the two halves of each pair in use agree.
+
+    The key that either half holds is required of both. An offline root may lack its `.key` file.
+    """
     pairs = [(pair, "") for pair in _PAIRS]
     pairs += [(pair, suffix) for key, suffix in _required_keys(needs) for pair in rotation_files.NAMES[key.purpose]]
     for pair, suffix in pairs:
         key, pem = f"{pair}{suffix}.key", f"{pair}{suffix}.pem"
-        for key_sha256 in filter(None, (_digest_of(name, files.get(name, b"")) for name in (key, pem))):
+        digests = (_digest_of(name, files.get(name, b"")) for name in (key, pem))
+        for key_sha256 in filter(None, digests):
             yield pem, key_sha256
             if pair not in OFFLINE_KEYS or key in files:
                 yield key, key_sha256

@@ -281,7 +281,8 @@ def worker_signing(folder: KeyFolder, *, world: World) -> Signing:
         nonlocal read_at_ms
         now_ms = time.now_ms()
         signer, until_ms = cached.get(root_sha256, (None, 0))
-        if now_ms < until_ms and abs(now_ms - read_at_ms) < _REREAD_WORKER_MS:
+        was_read_lately = abs(now_ms - read_at_ms) < _REREAD_WORKER_MS
+        if now_ms < until_ms and was_read_lately:
             return signer
         read_at_ms = now_ms
         try:
@@ -314,7 +315,8 @@ def _worker_signers(folder: KeyFolder, *, now_ms: int) -> dict[str, tuple[Intent
             else:
                 until_ms = min(map(certificates.not_after_ms, (worker.certificate, root)))
                 # A copied folder can keep worker-next.pem beside the same key's renewed certificate.
-                if until_ms >= signers.get(signer.root_sha256, (None, 0))[1]:
+                _, best_until_ms = signers.get(signer.root_sha256, (None, 0))
+                if until_ms >= best_until_ms:
                     signers[signer.root_sha256] = signer, until_ms
     if not signers:
         raise refuse(Reason.INVALID_CONFIG, problem)
@@ -375,7 +377,8 @@ async def ensure_operator_token(database: Database, *, state_dir: Path, world: W
     # Create the folder before the token: once the database has a token, no later start makes another one.
     durable_files.make_folders(disk, state_dir)
     name = OPERATOR_NAME if saved is None else f"{OPERATOR_NAME}-{world.ids.uuid7()}"
-    if (new_token := await _create_admin_token(database, name=name, created_by="serve", world=world)) is None:
+    new_token = await _create_admin_token(database, name=name, created_by="serve", world=world)
+    if new_token is None:  # another server, which is starting at the same time, has just created it
         return None
     durable_files.replace_file(disk, path, f"{new_token}\n".encode())
     _log.info("created the first administrator's token", file=str(path))

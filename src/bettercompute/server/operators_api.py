@@ -140,21 +140,7 @@ def start_api(
     if context.tunnels is not None:
         context.tunnels.start()
         stack.push_async_callback(context.tunnels.stop)
-    # These controllers need the backup storage's credentials, which only a process with the secret broker can read.
-    if joining.broker is not None:
-        storage_controllers: list[Controller] = [
-            BackupChecksController(services),  # confirms that a new upload is in the storage
-            BackupAuditsController(services),  # checks each needed backup again once a day
-            BackupDeletionsController(services),
-            ImageCopiesController(services),
-        ]
-        if (store := services.backup_store) is not None:
-            storage_controllers.append(
-                StoreFilesController(joining.database, store=store, authorization=joining.broker.store_authorization)
-            )
-        controllers = ControllerSet(storage_controllers, world=world)
-        controllers.start()
-        stack.push_async_callback(controllers.stop)
+    _start_storage_controllers(stack, services, joining, world=world)
     if joining.secrets is not None:
         webhooks = WebhookService(context=services, secrets=joining.secrets, egress=context.webhook_egress)
         _start_webhooks(stack, webhooks, finished)
@@ -186,6 +172,27 @@ def _webhook_egress(section: WebhooksSection) -> Egress:
         ),
         environment=environment(),
     )
+
+
+def _start_storage_controllers(
+    stack: contextlib.AsyncExitStack, services: ServiceContext, joining: JoinParts, *, world: World
+) -> None:
+    """Start the controllers that need the backup storage's credentials, which only the secret broker can read."""
+    if joining.broker is None:
+        return
+    storage_controllers: list[Controller] = [
+        BackupChecksController(services),  # confirms that a new upload is in the storage
+        BackupAuditsController(services),  # checks each needed backup again once a day
+        BackupDeletionsController(services),
+        ImageCopiesController(services),
+    ]
+    if (store := services.backup_store) is not None:
+        storage_controllers.append(
+            StoreFilesController(joining.database, store=store, authorization=joining.broker.store_authorization)
+        )
+    controllers = ControllerSet(storage_controllers, world=world)
+    controllers.start()
+    stack.push_async_callback(controllers.stop)
 
 
 def _start_webhooks(stack: contextlib.AsyncExitStack, service: WebhookService, finished: FinishedFeed) -> None:

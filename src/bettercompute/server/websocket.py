@@ -60,8 +60,8 @@ class WebSocketProtocol(WebSocketsSansIOProtocol):
             if self.transport.is_closing():
                 break
         if self.conn.handshake_exc is not None and not self.handshake_initiated:
-            # The request's head could not be parsed. The flags tell uvicorn that the request has been answered.
-            self.handshake_initiated = self.handshake_complete = self.close_sent = True
+            # The request's head could not be parsed.
+            self._mark_handshake_refused()
             self.transport.write(_refusal(data))
             self.transport.close()
         elif self.close_timer is not None:  # we have sent a close frame, and wait for the client's
@@ -77,7 +77,7 @@ class WebSocketProtocol(WebSocketsSansIOProtocol):
             return
         response = self.conn.reject(HTTPStatus.BAD_REQUEST, f"Send the header Sec-WebSocket-Version: {_VERSION}.\n")
         response.headers["Sec-WebSocket-Version"] = _VERSION
-        self.handshake_initiated = self.handshake_complete = self.close_sent = True
+        self._mark_handshake_refused()
         self.conn.send_response(response)
         self.transport.write(b"".join(self.conn.data_to_send()))
         self.transport.close()
@@ -86,10 +86,14 @@ class WebSocketProtocol(WebSocketsSansIOProtocol):
         """Pass on the parsed frames, unless too many of them carry nothing."""
         if self._budget.admits(self.conn, now_ms=self._now_ms()):
             super().handle_events()
-        else:
+        else:  # the budget has failed the connection, which has queued a close frame
             self.transport.write(b"".join(self.conn.data_to_send()))
             self.close_sent = True
             self.transport.abort()
+
+    def _mark_handshake_refused(self) -> None:
+        """Tell uvicorn that the request has been answered, so that it sends no response of its own."""
+        self.handshake_initiated = self.handshake_complete = self.close_sent = True
 
     def _now_ms(self) -> int:
         return int(self.loop.time() * 1000)
@@ -119,6 +123,7 @@ class WebSocketProtocol(WebSocketsSansIOProtocol):
 
 
 def _disable_user_timeout(transport: BaseTransport) -> None:
+    """Turn off TCP_USER_TIMEOUT, with which the kernel would drop a client that has stopped reading."""
     connection = transport.get_extra_info("socket")
     if connection is not None and not transport.is_closing():
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)

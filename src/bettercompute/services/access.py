@@ -152,18 +152,26 @@ async def _accepts_keys(
     newest = await specs.newest(context.database, node_id=node_id)
     if newest is None:
         raise await no_node(context.database, [node_id])
-    for state in messages.StatusReport.FromString(newest.report).sections:
+    applied_generation = _converged_access_generation(newest.report)
+    if applied_generation is None:
+        return False
+    if applied_generation == newest.generations.generation:
+        return _spec_lists_key(newest.body, key, issuer=context.trust_domain)
+    found = await specs.generation(context.database, node_id=node_id, number=applied_generation)
+    if found is None:
+        # Only a few generations written by the instances controller are kept, so on a busy host the reported one may
+        # be deleted already. Then compare the numbers instead.
+        return applied_generation >= published_in
+    _, applied_body = found
+    return _spec_lists_key(applied_body, key, issuer=context.trust_domain)
+
+
+def _converged_access_generation(report: bytes) -> int | None:
+    """Return the generation of the section `access` in a node's status report. None: it has not converged."""
+    for state in messages.StatusReport.FromString(report).sections:
         if (state.section, state.convergence) == ("access", messages.SECTION_CONVERGENCE_CONVERGED):
-            if state.generation == newest.generations.generation:
-                return _spec_lists_key(newest.body, key, issuer=context.trust_domain)
-            found = await specs.generation(context.database, node_id=node_id, number=state.generation)
-            if found is None:
-                # Only a few generations written by the instances controller are kept, so on a busy host the reported
-                # one may be deleted already. Then compare the numbers instead.
-                return state.generation >= published_in
-            _, reported_body = found
-            return _spec_lists_key(reported_body, key, issuer=context.trust_domain)
-    return False
+            return state.generation
+    return None
 
 
 def _spec_lists_key(body: bytes, key: ec.EllipticCurvePublicKey, *, issuer: str) -> bool:

@@ -54,10 +54,11 @@ async def create(
     `secret` defaults to random bytes. Without `transaction`, a new one is used.
     """
     owner = labels.get(OWNER_LABEL) if owner is None else owner
+    has_scope = bool(labels or login) or owner is not None
     if role == "shop" or customer_prefix is not None:
-        _check_shop(customer_prefix, role=role, has_other_scope=bool(labels or login) or owner is not None)
+        _check_shop(customer_prefix, role=role, has_other_scope=has_scope)
     if role == "detector":
-        _check_detector(has_scope=bool(labels or login) or owner is not None)
+        _check_detector(has_scope=has_scope)
     if owner is not None:
         _check_customer(owner, role=role, labels=labels, login=login)
         labels, login = {OWNER_LABEL: owner}, Login.NONE
@@ -70,13 +71,7 @@ async def create(
         if customer is None and self_service:
             fix = f"first run `better-compute customers add {owner}`" if owner else "add --owner"
             raise refuse(Reason.BAD_REQUEST, f"self-service is for a customer with a record and quotas: {fix}")
-        former = await api_tokens.newest_named(transaction, name=name)
-        if former is None:
-            unique_name = name
-        elif former.revoked_at_ms is None:
-            unique_name = former.name  # that token is still active, so the insert fails as a duplicate
-        else:
-            unique_name = former.successor_name
+        unique_name = await _name_to_insert(transaction, name)
         created = await api_tokens.create(
             transaction,
             token_id=context.world.ids.uuid7(),
@@ -110,6 +105,16 @@ async def create(
 def token_text(secret: bytes) -> str:
     """Return the bearer token that has this secret."""
     return api_tokens.TOKEN_PREFIX + secret.hex()
+
+
+async def _name_to_insert(transaction: Transaction, name: str) -> str:
+    """Return the name for a new token: the requested one, with a number if a revoked token has had it."""
+    former = await api_tokens.newest_named(transaction, name=name)
+    if former is None:
+        return name
+    if former.revoked_at_ms is None:
+        return former.name  # that token is still active, so the insert fails as a duplicate
+    return former.successor_name
 
 
 def _check_shop(customer_prefix: str | None, *, role: str, has_other_scope: bool) -> None:
@@ -214,6 +219,7 @@ async def finish_revocation(
     cancelled_commands = join_tokens = cancelled_workflows = 0
     paused_webhooks: list[str] = []
     ended_drains = await drains.end_of_caller(transaction, name)
+    # The controller cancels the workflows of a revoked caller, unless they are marked as kept.
     await instance_workflows.set_kept(transaction, name, kept=keep_work)
     if not keep_work:
         cancelled_workflows = await _interrupt_workflows(transaction, name)
@@ -259,13 +265,12 @@ async def _interrupt_workflows(transaction: Transaction, name: str) -> int:
 async def _cancel_unsent(
     context: ServiceContext, transaction: Transaction, *, name: str, revoked_by: str, why: str
 ) -> int:
-    unsent = await api_tokens.unsent_commands(transaction, name=name)
-    # `unsent` maps each command id to the id of its batch, if it has one.
-    for batch_id in sorted(set(filter(None, unsent.values()))):
+    batch_id_by_command = await api_tokens.unsent_commands(transaction, name=name)
+    for batch_id in sorted(set(filter(None, batch_id_by_command.values()))):
         await withdraw_approval(transaction, batch_id=batch_id, cancelled_by=revoked_by, why=why)
     outcomes = await commands.request_cancel(
         transaction,
-        command_ids=list(unsent),
+        command_ids=list(batch_id_by_command),
         requested_by=revoked_by,
         reason=why,
         draw_id=context.world.ids.uuid7,

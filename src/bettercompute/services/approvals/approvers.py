@@ -65,7 +65,7 @@ async def propose(
             if name
         }
         await stored.propose(transaction, approvers, names=names, proposed_by=proposed_by, why=why)
-        if current is None or not current.approvers.keys:
+        if current is None or not current.approvers.keys:  # approvals are off, so nobody has to sign it
             await _put_in_force(transaction, trust, epoch=epoch)
         else:
             payload = {"epoch": epoch, "by": proposed_by, "reason": why}
@@ -104,7 +104,7 @@ async def sign(
         if target_set is None or target_set.state not in {stored.PROPOSED, stored.CURRENT}:
             raise refuse(Reason.NOT_FOUND, f"no set of epoch {epoch} is proposed or in force")
         signing_sets = [stored_set for stored_set in sets if stored_set.approvers.epoch < epoch]
-        if target_set.state == stored.PROPOSED:
+        if target_set.state == stored.PROPOSED:  # only the current approvers may sign a proposed set
             signing_sets = [stored_set for stored_set in signing_sets if stored_set.state == stored.CURRENT]
         signing_input = target_set.approvers.signing_input(trust_domain=context.trust_domain)
         _check_can_add_signature(signature, target_set)
@@ -115,10 +115,10 @@ async def sign(
         )
         await stored.sign(transaction, epoch=epoch, signature=signature.SerializeToString(deterministic=True))
         if target_set.state == stored.CURRENT:
-            await trust.publish(transaction)
+            await trust.publish(transaction)  # the next trust bundle carries the further signature
         else:
             signatures = [*map(messages.Signature.FromString, target_set.signatures), signature]
-            current = signing_sets[0].approvers  # only the current set may sign a proposed one
+            current = signing_sets[0].approvers
             if quorum.approvers_who_signed(current, signatures, signing_input) >= current.threshold:
                 await _put_in_force(transaction, trust, epoch=epoch)
         await context.record(

@@ -87,6 +87,7 @@ async def _take_step(
     audited_count = backup.audited_parts or 0
     wanted = dict(islice(_parts(client.store, backup), audited_count, audited_count + PAGE_KEYS))
     found = await _next_lengths(client, wanted, semaphore)
+    checked_count = audited_count + len(found)
     if bad_part := next((name for name, length in found.items() if length != wanted[name]), ""):
         fault = store_checks.describe_length_mismatch(found[bad_part], wanted[bad_part])
         # Name the file only if the store uses signed URLs. With a shared password, only its secret name protects it.
@@ -94,12 +95,13 @@ async def _take_step(
             fault += f": {bad_part}"
         await database.retrying(partial(damage.mark_missing, context, backup=backup, fault=fault))
         await backup_audits.record_outcome(database, backup_id, is_confirmed=False, next_in_ms=_RECHECK_DAMAGED_MS)
-    elif audited_count + len(found) < sum(map(backup_chains.part_count, backup.manifest.files)):
-        await backup_audits.record_progress(database, backup_id, parts=audited_count + len(found))
+    elif checked_count < sum(map(backup_chains.part_count, backup.manifest.files)):  # more parts remain
+        await backup_audits.record_progress(database, backup_id, parts=checked_count)
     else:  # every part is there
         await _ensure_manifest(context, client, backup)
         is_parent_damaged = False
         if backup.damaged_by == backup_id:  # the damage is from its own missing files, which are back
+            # `clear_damage` keeps the mark while the backup's parent is damaged. A later audit then tries again.
             is_cleared = await backups.clear_damage(database, backup_id)
             is_parent_damaged = not is_cleared
         next_in_ms = _RECHECK_DAMAGED_MS if is_parent_damaged else _AUDIT_EVERY_MS

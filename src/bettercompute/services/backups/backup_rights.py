@@ -56,11 +56,12 @@ def find_removal_blocker(instance: Instance, *, is_owner_at_limit: bool = False)
 async def check_source_not_suspended(queries: Queries, image: Image) -> None:
     """Refuse to let a customer run the disk of a suspended instance again, even if the instance has been deleted."""
     source = await _source(queries, image)
-    if source is not None and _is_still_suspended(source):
+    if source is None:
+        return
+    if _is_still_suspended(source):
         problem = f"{image.name} is a backup of instance {source.entry.name}, which is suspended"
         raise refuse(Reason.ACCESS_DENIED, f"{problem}: contact support to learn why")
-    if source is not None:
-        await check_leftover_disk_access(queries, source.entry)
+    await check_leftover_disk_access(queries, source.entry)
 
 
 async def check_leftover_disk_access(queries: Queries, entry: InstanceSpec, *, only_deletes: bool = False) -> None:
@@ -106,8 +107,8 @@ async def check_cancel(queries: Queries, instance: Instance, *, begun_by: str) -
 def _is_still_suspended(instance: Instance) -> bool:
     """Return whether an instance's suspension covers its backups and old disks.
 
-    Resuming an account skips its deleted instances, so they keep a flag that was only inherited. While the account is
-    suspended, its requests are refused without that flag.
+    A deleted instance that was suspended only along with its account does not count: resuming the account skips
+    deleted instances, so that flag would stay for ever. A suspended account's requests are refused anyway.
     """
     is_deleted = instance.state in (State.DELETING, State.DELETED)
     return instance.entry.suspended and not (is_deleted and instance.entry.suspended_with_owner)

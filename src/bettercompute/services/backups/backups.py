@@ -146,7 +146,8 @@ async def begin(
         details={"instance_id": spec.instance_id, "owner": spec.owner, "image": name, "keep": keep},
         node_ids=[locked.node_id],
     )
-    if root_only and spec.volumes and not requested.root_only:  # only warn: 0.4.0 also included the volumes
+    # The volumes could not be left out. That is no refusal, because 0.4.0 also included them.
+    if root_only and spec.volumes and not requested.root_only:
         return replace(workflow, message=f"its volumes are stored and billed too: upgrade bcd on {locked.node_id}")
     return workflow
 
@@ -212,9 +213,9 @@ async def take_step(
         if isinstance(outcome, Copied):
             if isinstance(answer, Failed):  # `confirm` has found a fault in the storage
                 outcome = answer
-            elif answer is not None or not context.confirms_backups:
+            elif answer is not None or not context.confirms_backups:  # the check is done, or none is made
                 await _finish(context, transaction, workflow, instance, outcome, answer or backup.Stored())
-            elif not data.uploaded:
+            elif not data.uploaded:  # the upload has just ended; later steps wait for `confirm`
                 await _request_confirmation(transaction, workflow, outcome)
     if isinstance(outcome, backup.Cancelled | Failed):
         state = WorkflowState.FAILED if isinstance(outcome, Failed) else WorkflowState.CANCELLED
@@ -232,15 +233,17 @@ async def confirm(context: ServiceContext, workflow_id: str) -> bool:
     if workflow is None or workflow.state is not WorkflowState.RUNNING:
         return False
     try:
-        if (fault := await _fault_in_store(context, workflow)) is None:
+        fault = await _fault_in_store(context, workflow)
+        if fault is None:  # the audit needs more steps
             return True
         answer = Failed("store-failed", fault) if fault else backup.Stored()
     except Refused as refused:
         answer = Failed("store-failed", f"the control plane cannot read the backup back, because {refused.message}")
     except Unavailable as error:  # accept the backup as unconfirmed, and do not throw away hours of copying
         answer = backup.Stored(doubt=error.message)
-    types = {TYPE: partial(take_step, answer=answer)}
-    return await context.database.retrying(partial(workflows.take_step, context, workflow_id=workflow_id, types=types))
+    step_by_type = {TYPE: partial(take_step, answer=answer)}
+    take_last_step = partial(workflows.take_step, context, workflow_id=workflow_id, types=step_by_type)
+    return await context.database.retrying(take_last_step)
 
 
 async def remove_surplus(
@@ -275,7 +278,7 @@ def _ends_without_waiting(workflow: Workflow, interruption: backup.Cancelled | C
 async def _request_confirmation(transaction: Transaction, workflow: Workflow, copied: Copied) -> None:
     """Request an audit of the backup's chain, and mark the backup as uploaded, so that `confirm` takes over."""
     chain = await streamed.lineage(transaction, backup_chains.id_in(copied.copies[0].url))
-    # `is_due=False`: `confirm` runs the audit, and the controller does not.
+    # `is_due=False` keeps the audits' controller from running this audit, because `confirm` runs it.
     await backup_audits.request(transaction, [link.backup_id for link in chain], is_due=False)
     uploaded = replace(BackupData.of(workflow.data), uploaded=True)
     await instance_workflows.update(transaction, workflow.with_data(uploaded))
@@ -351,13 +354,13 @@ async def _finish(
     data = BackupData.of(workflow.data)
     replaceable = await _replaceable(transaction, instance, asked_by=workflow.asked_by)
     name = await _register_image(context, transaction, workflow, instance.entry, copied)
-    # `doubt` says why the store could not confirm the backup. It is empty otherwise.
-    older = [] if stored.doubt else [other for other in replaceable if other != name]
+    why_unconfirmed = stored.doubt  # empty if the store has confirmed the backup
+    older = [] if why_unconfirmed else [other for other in replaceable if other != name]
     notes: list[str] = []
     if name != data.image:
         notes.append(f"another image has taken the name {data.image}, so the backup is named {name}")
-    if stored.doubt:
-        notes.append(f"only the host vouches for this backup, so no older one was removed; {stored.doubt}")
+    if why_unconfirmed:
+        notes.append(f"only the host vouches for this backup, so no older one was removed; {why_unconfirmed}")
     if not context.confirms_backups:  # the host's report replaces the audit
         backup_id = backup_chains.id_in(copied.copies[0].url)
         await backup_audits.record_outcome(transaction, backup_id, is_confirmed=True, next_in_ms=0)
@@ -373,7 +376,7 @@ async def _finish(
     # For a customer, also remove backups that are in use. Otherwise a customer could keep any number of backups, by
     # restarting an instance that was made from the oldest.
     await remove_surplus(context, transaction, surplus, asked_by=workflow.asked_by, why=why, also_used=data.by_customer)
-    named = workflow.with_data(replace(data, image=name, doubted=bool(stored.doubt)))
+    named = workflow.with_data(replace(data, image=name, doubted=bool(why_unconfirmed)))
     await workflows.end(context, transaction, named, WorkflowState.SUCCEEDED, message="; ".join(notes))
 
 
@@ -423,7 +426,7 @@ async def _check_not_above_quota(transaction: Transaction, owner: str) -> None:
     customer = await owners.hold(transaction, owner)
     limit = None if customer is None else customer.quotas["backups"]
     if limit is not None and await customers.count_finished_backups(transaction, owner) > limit:
-        await owners.check_quota(transaction, customer, Holding(backups=1))
+        await owners.check_quota(transaction, customer, Holding(backups=1))  # raises the usual refusal
 
 
 async def _default_name(context: ServiceContext, transaction: Transaction, spec: messages.InstanceSpec) -> str:

@@ -180,14 +180,16 @@ async def order_for(
             with_snapshots=MoveData.of(workflow.data).keeps_snapshots,
         )
     )
-    if not order.image:  # a migration, which makes no image and has no parent
+    is_migration = not order.image
+    if is_migration:  # it has no parent
         return order
     if data.by_customer:
         order.by_customer.asked_by = workflow.asked_by
         order.by_customer.title = data.title
         order.by_customer.origin_name = installed_image_name(entry.image)
         order.by_customer.labels.extend(f"{key}={value}" for key, value in data.labels.items())
-    parent = (await _last_by_series(transaction, entry.instance_id)).get((store.name, order.root_only))
+    last_by_series = await _last_by_series(transaction, entry.instance_id)
+    parent = last_by_series.get((store.name, order.root_only))
     if data.whole:
         order.why_whole = "that was asked for"
     else:
@@ -204,6 +206,7 @@ async def _build_on_parent(
     disks: Mapping[str, int],
 ) -> None:
     """Lock `parent` and make the order an incremental backup on it, or set `why_whole`: why it must be a full one."""
+    # `hold` locks the parent's image against removal. It returns False if the image has just been removed.
     if parent is None or not await images.hold(transaction, parent.image or ""):
         order.why_whole = "it is the instance's first backup in this backup storage"
         return
@@ -229,10 +232,10 @@ async def last_in_other_stores(
 
 async def drop_pool_snapshots(transaction: Transaction, instance_id: str) -> None:
     """Delete the RBD snapshots on which no later backup of an instance builds. No backup may be running."""
-    if rows := await pool_snapshots.list_backup_snapshots(transaction, instance_id):
+    if snapshots := await pool_snapshots.list_backup_snapshots(transaction, instance_id):
         last_ids = [backup.backup_id for backup in (await _last_by_series(transaction, instance_id)).values()]
         kept_ids = last_ids[: 1 + backup_chains.OTHER_STORES_MAX]  # the newest series, and the recently used others
-        await pool_snapshots.delete_unless_used_by_backups(transaction, rows, kept_ids)
+        await pool_snapshots.delete_unless_used_by_backups(transaction, snapshots, kept_ids)
 
 
 async def _last_by_series(queries: Queries, instance_id: str) -> dict[tuple[str, bool], backups.Backup]:

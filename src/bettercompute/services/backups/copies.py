@@ -79,25 +79,11 @@ async def advance(
         if isinstance(step, Keep):
             updated = step.copy
         elif isinstance(step, Send) and copy is not None:
-            try:
-                # Only a workflow that streams has chosen a storage by name.
-                if data.store is not None:
-                    updated = await _enqueue_streamed_upload(
-                        context, transaction, workflow, copies, node_id, entry, stopped=stopped
-                    )
-                elif context.backup_store is None:
-                    step = Failed(
-                        "no-store", "the worker has no backup storage: give it the `[instances] store_url` of the api"
-                    )
-                    break
-                else:
-                    store = context.backup_store
-                    updated = await _enqueue_plain_upload(
-                        context, transaction, workflow, copy, store, node_id, entry, stopped=stopped
-                    )
-            except Refused as refused:  # the node or the backup storage has been removed
-                step = Failed("refused", refused.message)
+            sent = await _enqueue_upload(context, transaction, workflow, copy, copies, node_id, entry, stopped=stopped)
+            if isinstance(sent, Failed):
+                step = sent
                 break
+            updated = sent
         else:
             break
         copies = tuple(updated if other is copy else other for other in copies)
@@ -144,6 +130,33 @@ def is_signed(command_id: str, command: UploadCommand) -> bool:
         keys=attestation.public_keys(command.chains_pem),
     )
     return verdict.attestation is Attestation.VERIFIED
+
+
+async def _enqueue_upload(
+    context: ServiceContext,
+    transaction: Transaction,
+    workflow: Workflow,
+    copy: Copy,
+    copies: Sequence[Copy],
+    node_id: str,
+    spec: messages.InstanceSpec,
+    *,
+    stopped: bool,
+) -> Copy | Failed:
+    """Enqueue the upload of `copy`, or of all `copies` if the workflow streams. Return the updated copy."""
+    is_streamed = CopyingData.of(workflow.data).store is not None  # only then was a storage chosen by name
+    try:
+        if is_streamed:
+            return await _enqueue_streamed_upload(
+                context, transaction, workflow, copies, node_id, spec, stopped=stopped
+            )
+        if (store := context.backup_store) is None:
+            return Failed(
+                "no-store", "the worker has no backup storage: give it the `[instances] store_url` of the api"
+            )
+        return await _enqueue_plain_upload(context, transaction, workflow, copy, store, node_id, spec, stopped=stopped)
+    except Refused as refused:  # the node or the backup storage has been removed
+        return Failed("refused", refused.message)
 
 
 async def _enqueue_streamed_upload(

@@ -99,7 +99,9 @@ async def find_plan_after_change(queries: Queries, entry: InstanceSpec, *, befor
     billing_begins = before.left_over and not entry.left_over
     if billing_begins and (product := await sales.plan_of(queries, entry)):
         return overrides.backup_plan_of(entry, product)  # also for a spec of 0.3.0, which records no overrides
-    return None if _plan_inputs(entry) == _plan_inputs(before) else await _implied_plan(queries, entry)
+    if _plan_inputs(entry) == _plan_inputs(before):
+        return None
+    return await _implied_plan(queries, entry)
 
 
 async def find_effective_plan(queries: Queries, entry: InstanceSpec) -> str:
@@ -117,8 +119,11 @@ async def list_orphaned_backups(queries: Queries, entry: InstanceSpec, *, before
     if entry.backups:
         return []
     new_plan = await find_plan_after_change(queries, entry, before=before)
-    if new_plan is None or await find_effective_plan(queries, before) in ("", new_plan):
-        return []  # the instance stays on its backup plan, or had none
+    if new_plan is None:  # the change does not affect the backup plan
+        return []
+    old_plan = await find_effective_plan(queries, before)
+    if not old_plan or old_plan == new_plan:
+        return []
     if new_plan and not before.backups and await _is_upgrade(queries, entry, before=before):
         return []  # an upgrade keeps them; a later downgrade deletes those that its plan does not include
     # A scheduled backup and its workflow name `ACTOR_PREFIX` plus the backup plan's name as their creator.
@@ -127,9 +132,8 @@ async def list_orphaned_backups(queries: Queries, entry: InstanceSpec, *, before
         problem = f"a scheduled backup of instance {entry.name} is running"
         raise conflict(Code.INSTANCE_BUSY, problem, "cancel it, or wait until it has ended")
     found = await images.backups(queries, entry.instance_id)
-    return [
-        row for row in found if row.created_by.startswith(ACTOR_PREFIX) and row.created_by != ACTOR_PREFIX + new_plan
-    ]
+    scheduled = [image for image in found if image.created_by.startswith(ACTOR_PREFIX)]
+    return [image for image in scheduled if image.created_by != ACTOR_PREFIX + new_plan]
 
 
 async def delete_orphaned_backups(
@@ -142,7 +146,7 @@ async def delete_orphaned_backups(
     names = [image.name for image in scheduled]
     why = "the instance has left its backup plan"
     await backups.remove_surplus(asker.context, transaction, names, asked_by=asker.name, why=why, also_used=True)
-    # Any that are still listed could not be deleted.
+    # The deletion skips a backup whose row another request has locked.
     if locked := await list_orphaned_backups(transaction, entry, before=before):
         raise conflict(Code.CHANGED_MEANWHILE, f"another request is using backup {locked[0].name}", "try again")
 

@@ -100,7 +100,8 @@ async def scan(
     last_id = page_ids[-1] if has_next_page else AFTER_ALL_IDS
     in_store = set(page_ids)
     rows = await backups.get_many(database, sorted(in_store))
-    # A row without its host's result is adopted too, unless its deletion has begun.
+    # A restored database may have a backup's row from before its upload ended, without the host's result. Such a backup
+    # is adopted too, unless its deletion has begun.
     known = {backup_id for backup_id, row in rows.items() if row.result or row.doomed}
     unknown = in_store - known
     in_database = set(await backups.listed_between(database, store=store.name, after=after, last=last_id))
@@ -116,14 +117,14 @@ async def scan(
         else:
             await page.audit_missing(backup_id)
         if clock.monotonic_ms() > until_ms:
-            page.findings.next = backup_id
+            findings.next = backup_id
             break
-    if page.findings.next is None:
-        page.findings.image_copies = await copy_checks.record_forgotten_uploads(database, client)
+    if findings.next is None:  # this was the last page
+        findings.image_copies = await copy_checks.record_forgotten_uploads(database, client)
         async with database.transaction() as transaction:
             await stores.mark_scanned(transaction, store.name)
             await context.record(transaction, actor=asked_by, action="store.scan", target=f"store/{store.name}")
-    return page.findings
+    return findings
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,7 +218,8 @@ class _Page:
         """Store the backup's row and its image, and return the image's name. A taken name gets a number."""
         # Copy the order, so that the signed manifest stays unchanged.
         order = messages.BackupOrder.FromString(manifest.order.SerializeToString())
-        order.parent_id = order.parent_id if manifest.incremental else ""
+        if not manifest.incremental:  # the host may have made a full backup although the order names a parent
+            order.parent_id = ""
         store, node_id = self.client.store.name, stored.node_id
         await backups.add(
             transaction, order, store=store, node_id=node_id, workflow_id="", command_id=stored.command_id
@@ -247,6 +249,7 @@ class _Page:
     async def _store_chain_key(
         self, transaction: Transaction, stored: Stored, manifest: messages.BackupManifest
     ) -> None:
+        """Store the key of the chain that this full backup begins. Raise `_KeyMissing` if it must be unsealed first."""
         chain_id = manifest.order.backup_id
         identity = (
             self.keys.get(chain_id) or (await self.secrets.value(transaction, name=key_name(chain_id)) or b"").decode()

@@ -81,6 +81,7 @@ async def finish(context: ServiceContext, transaction: Transaction, *, instance_
     member = replace(member, workflow_id=None)
     if workflow is None or workflow.state is not WorkflowState.SUCCEEDED:
         problem = "" if workflow is None else workflow.message
+        # The next try follows at once if the backup was lost in a database restore, and did not fail by itself.
         pause_ms = 0 if workflow is None or workflow.restored else _AFTER_FAILURE_MS
         await backup_plans.set_member(transaction, replace(member, problem=problem), try_at_ms=now_ms + pause_ms)
         return
@@ -166,11 +167,13 @@ async def _prune_and_verify(
         for name, backup in plan_backups.items()
     ]
     instance = await instances.get(transaction, workflow.instance_id)
-    surplus = [] if instance is None or await _is_suspended(transaction, instance) else rules.surplus(plan, candidates)
+    keeps_all = instance is None or await _is_suspended(transaction, instance)
+    surplus = [] if keeps_all else rules.surplus(plan, candidates)
     if surplus and await lost_tail.is_unconfirmed(transaction):
         # The database may have lost its last changes, which could have turned one of these backups into a template or
         # raised the plan's retention.
         surplus = []
+    # The last verified backup stays until a newer one is verified.
     name_to_verify = new_name if plan.verify_every_ms else None
     spared = await last_verified.select_backups_to_keep(
         transaction, workflow.instance_id, surplus, verify=name_to_verify

@@ -73,18 +73,19 @@ async def try_out(context: ServiceContext, store: Store) -> list[str]:
             context.database, [store.authorization], node_ids=[], allowed=context.allowed_references
         )
     try:
-        concerns = await trial.run(client_of(context, store), world=context.world)
+        warnings = await trial.run(client_of(context, store), world=context.world)
         await _check_has_backups(context, store)
     except Unavailable as error:  # passed on, it would make the caller retry as if the API were down
         raise conflict(Code.BACKUP_STORAGE_UNUSABLE, error.message) from None
-    return [f"{concern.problem}: {concern.fix}" for concern in concerns]
+    return [f"{warning.problem}: {warning.fix}" for warning in warnings]
 
 
 async def save(context: ServiceContext, transaction: Transaction, store: Store, *, is_new: bool, asked_by: str) -> None:
     """Save storage that has passed `try_out`. Adding the same one again changes nothing."""
     # `configured=None` leaves out the storage from the configuration file.
     others = {existing.name: existing for existing in await stores.every(transaction, configured=None)}
-    if others.pop(store.name, None) == store:
+    saved = others.pop(store.name, None)
+    if saved == store:
         return
     for other in others.values():
         if other.url.rstrip("/") == store.url.rstrip("/"):

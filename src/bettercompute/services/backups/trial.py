@@ -80,7 +80,7 @@ async def run(client: StoreClient, *, world: World) -> list[BucketWarning]:
             if store.kind is StoreKind.S3:
                 warnings += await bucket_settings.find_warnings(client)
             await _try_expired_url(client, short_lived_url, expired_at_ms=expired_at_ms, world=world)
-        elif (await client.request("GET", "")).is_success:
+        elif (await client.request("GET", "")).is_success:  # a listing with the password that all hosts share
             raise _refuse("lists its files, whose names are all that keeps one host from another's: turn that off")
         await client.delete(small_file)
         if await client.read(small_file, bytes_max=1) is not None:
@@ -128,6 +128,7 @@ async def _try_checksum(client: StoreClient, file: str) -> list[BucketWarning]:
 async def _try_listing(client: StoreClient, *, own: str, other: str) -> None:
     """List two files in pages of one."""
     await client.write(client.store.manifest_name(other), _OTHER_CONTENT)
+    # `own[:-1]` is the stem of both ids, which sorts just before them.
     listed, _ = await client.manifests(after=own[:-1], page_keys=1, at_least=2)
     if listed[:2] != [own, other]:
         is_s3 = client.store.kind is StoreKind.S3

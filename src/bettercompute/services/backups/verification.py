@@ -96,8 +96,8 @@ async def finish(context: ServiceContext, transaction: Transaction, *, backup_id
         elif command.attestation == Attestation.EXPECTED:
             return  # the certificate for its signature may yet be found
     chain = {link.backup_id: link for link in await backups.lineage(transaction, backup_id)}
-    # `damaged_id` is empty if the host found no damage. Otherwise it must name a backup of this chain.
-    if result is None or result.damaged_id not in ("", *chain):
+    # `damaged_id` is empty if the host found no damage. A host may not mark a backup outside this chain as damaged.
+    if result is None or (result.damaged_id and result.damaged_id not in chain):
         await _give_up(transaction, backup_id, _why_no_usable_result(command))
         return
     await _record_result(context, transaction, backup, result, chain)
@@ -124,7 +124,7 @@ async def _record_result(
     is_auditing = any(link.audited_parts is not None for link in chain.values())
     audit_error = next((link.audit_error for link in chain.values() if link.audit_error), "")
     if is_auditing and not (audit_error or result.damaged_id):
-        return
+        return  # the verification stays open, so `finish` is called again
     await backups.set_verification(transaction, backup.backup_id, command_id=None)
     if result.damaged_id:
         await damage.mark(context, transaction, chain[result.damaged_id], _line(result.message) or "it is damaged")
@@ -147,9 +147,8 @@ async def _begin_requested(context: ServiceContext, transaction: Transaction, ba
         # The instance is deleted. Fall back on the host of a clone, which has already had this chain's key.
         # A backup's `readers` are the hosts that were told to restore it.
         names = await backups.dependants(transaction, backup.backup_id)
-        readers = [
-            node for dependant in (await backups.of_images(transaction, names)).values() for node in dependant.readers
-        ]
+        dependants = await backups.of_images(transaction, names)
+        readers = [reader for dependant in dependants.values() for reader in dependant.readers]
         node_id = readers[-1] if readers else None
     plan = (await backup_plans.every(transaction)).get(backup.order.plan)
     try:

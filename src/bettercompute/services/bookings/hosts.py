@@ -70,14 +70,14 @@ async def take(
     if await capacity.is_lost(transaction, node_id=node_id):
         await give_up(context, transaction, node_id)
         return Taken()
-    statement, invalid = _checked(statement)
+    statement, validation_errors = _checked(statement)
     statuses = () if statement is None else statement.assignments
     reported_booking_ids = {status.spec.booking_id for status in statuses if status.HasField("spec")}
     if reported_booking_ids:
         await instances.lock_adoptions(transaction)
     has_faults = statement is not None and any(device.HasField("fault") for device in statement.room.devices)
     reported_ids = [status.allocation_id for status in statuses]
-    # `all_ahead` also reads the allocations that start more than a day from now.
+    # A GPU fault also affects the allocations that start more than a day from now, which only `all_ahead` reads.
     found = await bookings.of_node(transaction, node_id, reported_ids=reported_ids, all_ahead=has_faults)
     node = Node(
         node_id=node_id,
@@ -94,20 +94,19 @@ async def take(
     )
     reported_bookings = await bookings.get_many(transaction, reported_booking_ids)
     owners = {booking.booking_id: booking.owner for booking in reported_bookings}
-    # `found_again` undoes an earlier declaration that the node is lost.
+    # The node is not lost now, so undo what an earlier declaration of its loss did to its allocations.
+    allocations = map(assignments.found_again, found.allocations)
     # `foreign` has the reported allocation ids that belong to other nodes or to instances.
-    reading = assignments.read_report(
-        node, map(assignments.found_again, found.allocations), foreign=found.foreign_ids, owners=owners
-    )
+    reading = assignments.read_report(node, allocations, foreign=found.foreign_ids, owners=owners)
     new_booking_ids = await _insert_missing_rows(transaction, node, reading, found.allocations)
     await _mark_additions_unconfirmed(transaction, reading, found.allocations)
     reading = await _avoid_faulty_gpus(context, transaction, node, reading)
     after = assignments.advance(node, reading)
     await rows.write(context, transaction, after, before=found.allocations, new=new_booking_ids)
-    complete = reading.complete and not invalid
+    complete = reading.complete and not validation_errors
     return Taken(
         section=assignments.compose(node, after),
-        refused=[*invalid, *reading.refused],
+        refused=[*validation_errors, *reading.refused],
         complete=complete,
         granted=assignments.granted(node, after) if complete and node.room is not None else None,
     )
@@ -140,7 +139,9 @@ async def _avoid_faulty_gpus(
     not_begun = [
         allocation for allocation in reading.allocations if allocation.stage is State.BOOKED and not allocation.binding
     ]
-    devices = node.devices if not_begun and reading.complete else ()
+    if not not_begun or not reading.complete:
+        return reading
+    devices = node.devices
     healthy = {device.device_id for device in devices if device.uuid and not device.HasField("fault")}
     if not healthy or all(allocation.devices.keys() <= healthy for allocation in not_begun):
         return reading
@@ -190,7 +191,7 @@ async def _insert_missing_rows(
 ) -> set[str]:
     """Insert the bookings and allocations that the node has and the rows lack. Return the ids of these bookings."""
     models = {device.device_id: device.model for device in node.room.devices} if node.room else {}
-    new: set[str] = set()
+    new_booking_ids: set[str] = set()
     stored_devices = {allocation.allocation_id: allocation.devices for allocation in before}
     for allocation in reading.allocations:
         if allocation.entry is None or allocation.allocation_id not in reading.adopted:
@@ -202,15 +203,16 @@ async def _insert_missing_rows(
         demand = BookingDemand(
             gpus=len(allocation.devices), model=models.get(min(allocation.devices), ""), **demand_fields
         )
-        if await bookings.insert(
+        is_new_booking = await bookings.insert(
             transaction,
             demand,
             booking_id=allocation.booking_id,
             owner=allocation.owner,
             selector="",
             created_by=f"node/{node.node_id}",
-        ):
-            new.add(allocation.booking_id)
+        )
+        if is_new_booking:
+            new_booking_ids.add(allocation.booking_id)
         has_other_gpus = stored_devices.get(allocation.allocation_id, allocation.devices) != allocation.devices
         if not await calendar.adopt_assignment(
             transaction, node.node_id, allocation.entry, has_other_gpus=has_other_gpus
@@ -218,4 +220,4 @@ async def _insert_missing_rows(
             raise Bug(
                 f"allocation {allocation.allocation_id} is another node's, although it was looked up under the lock"
             )
-    return new
+    return new_booking_ids

@@ -171,6 +171,7 @@ async def extend(
             f"run `better-compute bookings repair {booking_id}`",
             for_customer="a machine of this booking has failed: contact support to replace it",
         )
+    # This stores the move of a later booking to other GPUs, and announces it with this reason.
     rearrange = partial(rows.rearrange, context, reason="gave-way")
     await calendar.extend(transaction, booking_id, until_ms, scope=scope, rearrange=rearrange)
     [booking] = await rows.settle(context, transaction, [booking_id])
@@ -224,11 +225,7 @@ async def repair(
             f"{len(to_replace)} nodes are to be replaced, and --node names {len(chosen_node_ids)}: name more or none, "
             "or choose fewer with --replace",
         )
-    located = await sites.locate(transaction, before.node_ids)
-    replaced_locations = tuple(
-        located.pop(allocation.node_id) for allocation in to_replace if allocation.node_id in located
-    )
-    kept_locations = tuple(located.values())
+    replaced_locations, kept_locations = await _split_locations(transaction, before, to_replace)
     may_stay = _nodes_to_stay_on(to_replace, leave=leave, named=chosen_node_ids)
     demand = BookingDemand(
         gpus=before.gpus,
@@ -258,7 +255,8 @@ async def repair(
     if not chosen_node_ids and len(staying) == len(to_replace):
         with contextlib.suppress(Refused):
             booked = await book(transaction, replace(demand, node_ids=tuple(may_stay)))
-    booked = booked or await book(transaction, demand)
+    if not booked:
+        booked = await book(transaction, demand)
     # Sort the nodes that stay first in both lists, so that each of them is paired with itself.
     booked_node_ids = {new.node_id for new in booked}
     to_replace.sort(key=lambda allocation: (allocation.node_id not in booked_node_ids, allocation.node_id))
@@ -344,14 +342,21 @@ async def _allocations_to_replace(queries: Queries, booking: Booking, leave: Col
     return troubled
 
 
+async def _split_locations(
+    transaction: Transaction, booking: Booking, to_replace: Sequence[Allocation]
+) -> tuple[tuple[Location, ...], tuple[Location, ...]]:
+    """Return the locations of the nodes that a repair replaces, and of those that it keeps."""
+    located = await sites.locate(transaction, booking.node_ids)
+    replaced = tuple(located.pop(allocation.node_id) for allocation in to_replace if allocation.node_id in located)
+    return replaced, tuple(located.values())
+
+
 def _nodes_to_stay_on(old: Sequence[Allocation], *, leave: Collection[str], named: Collection[str]) -> set[str]:
     """Return the nodes of `old` on which the booking may get GPUs again."""
     # If only its GPUs have failed, a node's other GPUs are the best choice, because the customer's files are there.
-    with_bad_gpus = {
-        allocation.node_id
-        for allocation in old
-        if allocation.risk in {NOT_CLEAN, DEVICE_FAULT, DEVICE_MISSING} and not leave
-    }
+    gpu_risks = {NOT_CLEAN, DEVICE_FAULT, DEVICE_MISSING}
+    # With `leave`, the caller has asked to get off these nodes.
+    with_bad_gpus = set() if leave else {allocation.node_id for allocation in old if allocation.risk in gpu_risks}
     return with_bad_gpus | {allocation.node_id for allocation in old if allocation.node_id in named}
 
 

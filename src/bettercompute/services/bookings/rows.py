@@ -49,7 +49,8 @@ async def write(
     for allocation in changed:
         booking = settled[allocation.booking_id]
         old = stored.get(allocation.allocation_id)
-        if is_at_risk(allocation, now_ms=booking.now_ms) and (old is None or old.risk != allocation.risk):
+        is_new_risk = old is None or old.risk != allocation.risk
+        if is_at_risk(allocation, now_ms=booking.now_ms) and is_new_risk:
             details = {
                 "nodeId": allocation.node_id,
                 "allocationId": allocation.allocation_id,

@@ -71,7 +71,7 @@ async def book(
     granted = replace(demand, gpus=min(gpus_per_node))
     await capacity_gpus.insert_booked(transaction, granted, node_ids, booking_id=booking_id, model=model)
     devices = {allocation_id: pick.devices for allocation_id, pick in picks.items()}
-    # Assign the GPUs, but do not make the booking their current holder yet.
+    # Assign the GPUs for the booking's period. Unlike `take=True`, this does not make it their current holder.
     await booked_gpus.assign(transaction, devices)
     if demand.memory_bytes:
         await room.settle(transaction, list(node_ids.values()), with_gpus=False)
@@ -212,9 +212,11 @@ async def _with_next_free(queries: Queries, hosts: Sequence[Host], outcome: Book
     demand = outcome.demand.for_later()
     hosts = calendar.suited(hosts, demand, models=outcome.models)
     first_free = partial(calendar.first_free, hosts, demand=demand, models=outcome.models)
-    # Do not search if the demand would not even fit without any bookings (`{}`). Otherwise the loop below ends, at the
-    # latest after the last booking.
-    if demand.is_repair or first_free({}, between_ms=(0, 1)) is None:
+    if demand.is_repair:  # a repair needs its GPUs for the booking's own period, so a later time is of no use
+        return outcome
+    # Do not search if the demand would not even fit without any bookings (`{}`), in an arbitrary span of time.
+    # Otherwise the loop below ends, at the latest after the last booking.
+    if first_free({}, between_ms=(0, 1)) is None:
         return outcome
     from_ms = demand.starts_at_ms
     span_ms = max(_FIRST_SPAN_MS, 2 * demand.duration_ms)
@@ -240,13 +242,14 @@ async def _check_extension(
 
     Return, by node, the other bookings that must move to different GPUs to make the extension possible.
     """
-    # Each limit is (the latest possible end, the obstacle in words).
-    limits, moves = [], {}
+    limits: list[tuple[int, str]] = []  # each is the latest possible end, and the obstacle in words
+    moves: dict[str, Moves] = {}
     for host in await capacity.hosts(queries, node_ids=list(hold_by_node), with_gpus=True):
         wanted = hold_by_node[host.node_id]._replace(
             starts_at_ms=extension.starts_at_ms, ends_at_ms=extension.ends_at_ms
         )
         node_slots = slots.get(host.node_id, [])
+        # The GPUs of instances outside any booking.
         passed_through = [device_id for device_id, holder in host.holders.items() if not holder.booking_id]
         if may_move and (found := rearranging.around(wanted, host.devices, node_slots, passed_through=passed_through)):
             moves[host.node_id] = found

@@ -84,18 +84,18 @@ async def enable(
 
     `terms` has the fields of `Terms` that change. The others stay, or have their defaults on a new host.
     """
-    changed = {}
+    new_terms_by_node = {}
     found = await register_and_lock_hosts(context, transaction, node_ids)
     _refuse_rebooting(found)
     for host in found:
         wanted = Terms(**{**host.terms._asdict(), **terms})
         check_terms(host, replace(host, terms=wanted))
         if not host.enabled or wanted != host.terms:
-            changed[host.node_id] = wanted._asdict()
-    await capacity.configure(transaction, node_ids=list(changed), enabled=True, terms=terms)
-    await room.settle(transaction, list(changed))
+            new_terms_by_node[host.node_id] = wanted._asdict()
+    await capacity.configure(transaction, node_ids=list(new_terms_by_node), enabled=True, terms=terms)
+    await room.settle(transaction, list(new_terms_by_node))
     await room.mark(transaction, node_ids)
-    await _record(context, transaction, changed, actor=asked_by, action="capacity.enable")
+    await _record(context, transaction, new_terms_by_node, actor=asked_by, action="capacity.enable")
     return await spec_decisions.allow_instances(context, transaction, node_ids, asked_by=asked_by)
 
 
@@ -148,7 +148,8 @@ async def check_empty(transaction: Transaction, node_id: str, *, wiped: bool = F
     # Insert a row if there is none, so that it can be locked. Deleting the node, or a rollback, removes it again.
     await capacity.insert(transaction, node_ids=[node_id])
     await room.lock_host(transaction, node_id, mark=False)
-    found = (await occupancy.of_nodes(transaction, [node_id])).get(node_id, Occupancy()).anonymous()
+    by_node = await occupancy.of_nodes(transaction, [node_id])
+    found = by_node.get(node_id, Occupancy()).anonymous()
     for sold, noun, fix in ((found.instances, "instance", "delete"), (found.bookings, "booking", "end or repair")):
         if sold.count:
             raise refuse(

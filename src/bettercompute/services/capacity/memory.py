@@ -71,7 +71,7 @@ async def check_start(queries: Queries, held: Instance, entry: messages.Instance
 async def check_import_cutover(queries: Queries, held: Instance) -> None:
     """Refuse to shut an import's source down if its host has lost the backing for the memory that it granted."""
     for host in await capacity.hosts(queries, node_ids=[held.node_id]):
-        # The host's figures include this guest.
+        # The host's figures include this guest, so a negative headroom means that it does not fit.
         if (fix := _backing_fix(host)) and host.memory_headroom_bytes() < 0:
             problem = f"the overcommitted host {host.node_id} cannot safely start instance {held.entry.name}"
             raise refuse(Reason.NO_ROOM, problem, fix=fix)

@@ -71,6 +71,7 @@ async def place(transaction: Transaction, demand: Demand, *, allocation_id: str)
     Raises:
         Refused: NO_ROOM with the reasons; NOT_FOUND if the demand names a node that does not exist.
     """
+    # A `Fit` is the locked host. An `Outcome` has the reasons why no host fits.
     found: Fit | Outcome | None = None
     if shortlist := await list_hosts_with_most_memory(transaction, demand):
         found = await _lock_best(transaction, shortlist, demand, seed=allocation_id)
@@ -129,6 +130,7 @@ async def demand_like(queries: Queries, entry: messages.InstanceSpec) -> Demand:
         # The name `nvidia` would mean any of NVIDIA's GPUs, and the host may know the model by now.
         reported_devices = await capacity_gpus.get_reported_devices(queries, node_id=allocation.node_id)
         model = next((reported_devices[key].model for key in entry.device_ids if key in reported_devices), model)
+    # Assume full disks unless the host has reported how much data they hold.
     data_bytes = demand.disk_bytes if allocation is None or allocation.data_bytes is None else allocation.data_bytes
     # How much memory it can really use on the new host. None: all that it is sold.
     touched_bytes = 0 if entry.state == messages.INSTANCE_STATE_STOPPED else None
@@ -284,8 +286,9 @@ async def settle(transaction: Transaction, node_ids: Sequence[str], *, with_gpus
     hosts = await capacity.hosts(transaction, node_ids=node_ids, with_gpus=with_gpus)
     if with_gpus:
         await _update_lacking_devices(transaction, hosts)
-    hints = {host.node_id: host.placeable_memory_bytes for host in hosts}
-    were_short = await capacity.set_hints(transaction, hints, condition=CAPACITY_SHORT)
+    free_memory_by_node = {host.node_id: host.placeable_memory_bytes for host in hosts}
+    # One statement stores the ranking, and returns the hosts that have had the condition until now.
+    were_short = await capacity.set_hints(transaction, free_memory_by_node, condition=CAPACITY_SHORT)
     changes = []
     for host in hosts:
         shortage = host.shortage()
@@ -388,7 +391,8 @@ async def _lock_best(transaction: Transaction, hosts: Sequence[Host], demand: De
         if isinstance(found, Fit):
             # The last item of `order` is the node id, which only breaks ties.
             better = [fit for fit in waiting if fit.order[:-1] < found.order[:-1]]
-            if tried or not better:
+            is_later_attempt = bool(tried)
+            if is_later_attempt or not better:
                 await capacity.end_attempt(transaction, keep=True)
                 return found
             # Requests that come together all see the same best host. If all went on to the second best, they would

@@ -190,7 +190,8 @@ async def plan_run(queries: Queries, request: EnqueueRequest) -> RunPlan:
     # Only a rollout can exceed `BATCH_NODES_MAX` nodes, and it makes their commands in steps.
     _check_size(payload, nodes_count=min(len(nodes), BATCH_NODES_MAX))
     approvers = await quorum.approvers_for(queries, kind, unbatched=request.unbatched)
-    if request.batch_id is not None and not request.begins_batch and not request.replaces_approved:  # adds to a batch
+    # A request that adds further commands to an existing batch must fit that batch.
+    if request.batch_id is not None and not request.begins_batch and not request.replaces_approved:
         await _check_batch(queries, kind, asked_by=request.asked_by, batch_id=request.batch_id)
         await quorum.refuse_adding(queries, batch_id=request.batch_id, approvers=approvers)
     if request.stepwise:
@@ -263,15 +264,14 @@ async def _check_batch(queries: Queries, kind: CommandKind, *, asked_by: str, ba
 
 async def _make_run(context: ServiceContext, transaction: Transaction, request: EnqueueRequest) -> EnqueueResult:
     plan = await plan_run(transaction, request)
-    if not request.internal:
-        await check_references(
-            context, transaction, plan.payload, node_ids=[node.node_id for node in plan.nodes], caller=request
-        )
+    node_ids = [node.node_id for node in plan.nodes]
+    if not request.internal:  # only a workflow's payload may name any secret
+        await check_references(context, transaction, plan.payload, node_ids=node_ids, caller=request)
     # A stepwise run skips the version check, because a node may be upgraded before its step.
     if not (request.internal or request.stepwise):
-        await old_daemons.check_versions(transaction, plan.kind, [node.node_id for node in plan.nodes])
+        await old_daemons.check_versions(transaction, plan.kind, node_ids)
     if plan.kind.name == UPGRADE_KIND and not request.replaces_approved:
-        await downgrades.check_upgrade(transaction, plan.payload, node_ids=[node.node_id for node in plan.nodes])
+        await downgrades.check_upgrade(transaction, plan.payload, node_ids=node_ids)
     batch_id = request.batch_id or context.world.ids.uuid7()
     template = CommandTemplate(
         kind=plan.kind,
@@ -296,20 +296,10 @@ async def _make_run(context: ServiceContext, transaction: Transaction, request: 
         else:
             await insert_commands(transaction, signed)
     if held:
-        # Approvers sign `root`, a hash over the batch. Each command carries a proof that it is part of that batch.
-        with_proofs, root = quorum.hold_lazily(held)
-        await quorum.open_batch(
-            transaction,
-            held,
-            batch_id=batch_id,
-            root=root,
-            trust_domain=context.trust_domain,
-            stepwise=request.stepwise,
-            needs_approval=plan.approvers is not None,
+        needs_approval = plan.approvers is not None
+        await _insert_held(
+            context, transaction, held, batch_id=batch_id, stepwise=request.stepwise, needs_approval=needs_approval
         )
-        await quorum.announce_waiting(context, transaction, batch_id=batch_id)
-        while next_rows := list(islice(with_proofs, INSERT_ROWS)):
-            await insert_commands(transaction, next_rows)
     await context.record(
         transaction,
         actor=request.asked_by,
@@ -319,11 +309,11 @@ async def _make_run(context: ServiceContext, transaction: Transaction, request: 
             "kind": plan.kind.name,
             "nodes": len(made),
             "approvals": plan.approvals_required,
-            "node_ids": [node.node_id for node in plan.nodes[: audit_content.NAMED_NODES_MAX]],
+            "node_ids": node_ids[: audit_content.NAMED_NODES_MAX],
             "payload": audit_content.of_payload(plan.payload),
             **({"purpose": request.purpose, "step": request.is_step} if request.purpose else {}),
         },
-        node_ids=[node.node_id for node in plan.nodes],
+        node_ids=node_ids,
     )
     return EnqueueResult(
         batch_id=batch_id,
@@ -333,6 +323,32 @@ async def _make_run(context: ServiceContext, transaction: Transaction, request: 
         without_session=[node.node_id for node in plan.nodes if node.state != CONNECTED],
         approvals_required=plan.approvals_required,
     )
+
+
+async def _insert_held(
+    context: ServiceContext,
+    transaction: Transaction,
+    held: Sequence[NewCommand],
+    *,
+    batch_id: str,
+    stepwise: bool,
+    needs_approval: bool,
+) -> None:
+    """Store commands that are not sent until their batch is approved, or their step is released."""
+    # Approvers sign `root`, a hash over the batch. Each command carries a proof that it is part of that batch.
+    with_proofs, root = quorum.hold_lazily(held)
+    await quorum.open_batch(
+        transaction,
+        held,
+        batch_id=batch_id,
+        root=root,
+        trust_domain=context.trust_domain,
+        stepwise=stepwise,
+        needs_approval=needs_approval,
+    )
+    await quorum.announce_waiting(context, transaction, batch_id=batch_id)
+    while next_rows := list(islice(with_proofs, INSERT_ROWS)):
+        await insert_commands(transaction, next_rows)
 
 
 async def insert_commands(transaction: Transaction, new_commands: Sequence[NewCommand]) -> None:
@@ -421,6 +437,7 @@ def _from_json(stored: Mapping[str, Any]) -> EnqueueResult:
 
 
 def _request_sha256(request: EnqueueRequest) -> bytes:
+    """Return the digest by which a repeated request is told from another one with the same idempotency key."""
     parts = [
         request.kind,
         dict(request.payload),

@@ -92,7 +92,8 @@ def _describe_invalid_field(kind: CommandKind, value: Mapping[str, Any]) -> str:
             ParseDict({name: item}, kind.payload())
         except _PARSE_ERRORS:
             field = next(entry for entry in descriptor.fields_by_name.values() if name in {entry.name, entry.json_name})
-            found = "text of another form" if isinstance(item, str) and may_be_secret(field.name) else shown(item)
+            must_not_quote = isinstance(item, str) and may_be_secret(field.name)
+            found = "text of another form" if must_not_quote else shown(item)
             return f"{name} is {found}: it takes {describe_accepted_values(field)}"
     return "two of its fields exclude each other; give one of them"
 

@@ -64,6 +64,7 @@ async def add(
         raise refuse(Reason.BAD_REQUEST, "the customer has no name: give one, such as acme")
     check_owner(name)
     plans = await _checked_plans(transaction, plans)
+    # Validate the limits, as changes to a customer that has none.
     limits = quotas.changed({}, limits)
     of_bookings = booking_limits.apply_limit_changes({}, of_bookings or {})
     # Refuse a name that differs only in case from an existing owner.
@@ -83,13 +84,15 @@ async def add(
         await _record_and_publish(
             context, transaction, name, "added", differences({}, _terms(customer)), asked_by=asked_by
         )
-    elif title not in (None, customer.title):
+        return customer
+    # The customer exists, so this must be a repetition of the request that added it.
+    if title not in (None, customer.title):
         fix = f"`better-compute customers set {name} --title` changes it"
         raise conflict(Code.NAME_TAKEN, f"there is a customer {name} already, with another title", fix)
-    elif (customer.plans, customer.quotas, customer.booking_limits) != (plans, limits, of_bookings):
+    if (customer.plans, customer.quotas, customer.booking_limits) != (plans, limits, of_bookings):
         fix = f"`better-compute customers set {name}` changes it"
         raise conflict(Code.NAME_TAKEN, f"there is a customer {name} already, with other plans or limits", fix)
-    elif reference not in ("", customer.reference):
+    if reference not in ("", customer.reference):
         raise conflict(Code.NAME_TAKEN, f"customer {name} exists, and is not that order", "choose another name")
     return customer
 
@@ -196,6 +199,7 @@ async def resume(
     if is_shop and was_by_provider:  # paying an invoice must not lift a suspension for abuse
         fix = "ask it to resume the account, and then repeat this"
         raise refuse(Reason.ACCESS_DENIED, f"the provider has suspended {name}", fix=fix)
+    # A shop's suspension remains only if it lay beneath the provider's. Only the shop clears its own termination.
     remaining_shop_suspender = before.shop_suspender if was_by_provider else ""
     stays_shop_terminated = before.shop_terminated and not is_shop
     await customers.set_shop_fields(

@@ -87,7 +87,8 @@ async def update_plan(
     retitled = replace(before, title=plan.title, description=plan.description)
     has_same_terms = plan == replace(retitled, traffic_pooled=True)
     has_unpooled_allowance = not before.traffic_pooled and plan.traffic_bytes is not None
-    if has_same_terms and retitled != before:
+    has_new_texts = retitled != before
+    if has_same_terms and has_new_texts:
         await catalog.retitle_plan(transaction, retitled)
         after = retitled
     elif has_same_terms and not has_unpooled_allowance:
@@ -106,7 +107,8 @@ async def recreate_lost_plan_version(
     """Enter the terms of a plan version that instances use, but that was lost in a database restore."""
     await catalog.lock(transaction)
     plan = await _checked(transaction, plan)
-    if (stored := await catalog.plan(transaction, plan.name, version=plan.version)) == plan:
+    stored = await catalog.plan(transaction, plan.name, version=plan.version)
+    if stored == plan:  # a repeated request
         return plan
     if stored is not None:
         problem = f"version {plan.version} of plan {plan.name} has other terms, and never changes"
@@ -159,8 +161,8 @@ async def set_prices(
 
     `since_ms` backdates the change, in order to repeat one that a database restore has lost.
     """
-    state = await ledger.lock(transaction)
-    former_currency = state.currency
+    ledger_state = await ledger.lock(transaction)
+    former_currency = ledger_state.currency
     await catalog.lock(transaction)
     before = await prices(transaction)
     after = _merge_prices(before, asked)
@@ -179,7 +181,7 @@ async def set_prices(
         fix = "convert amounts in your billing system"
         raise conflict(Code.WRONG_STATE, f"the ledger has amounts in {former_currency}, and keeps that currency", fix)
     if since_ms is not None:
-        await check_time(transaction, state, since_ms)
+        await check_time(transaction, ledger_state, since_ms)
         await _backdate(transaction, asked, since_ms=since_ms // 1000 * 1000)
         details = {key: None if price is None else format_amount(price) for key, price in asked.items()}
         details["since"] = rfc3339(since_ms)

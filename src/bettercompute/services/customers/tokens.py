@@ -55,7 +55,7 @@ async def create(
     Revoking `created_by` then also revokes the new token and its descendants. A token that is created in the session
     of a sign-in link is always revoked with its creator in this way.
     """
-    await owners.admit(transaction, owner)
+    await owners.admit(transaction, owner)  # locks the customer's row, and refuses a suspended customer
     creator = await stored_tokens.hold_unrevoked(transaction, name=created_by)
     if creator is None:
         raise refuse(Reason.UNAUTHENTICATED, "your token has been revoked: sign in again")
@@ -72,6 +72,7 @@ async def create(
         limits_ms.append(lasting_days * _DAY_MS)
     elif ends_at_ms is not None:
         limits_ms.append(ends_at_ms - inserted_at_ms)
+    is_from_link = creator.name.startswith("link+")
     token, _ = await api_tokens.create(
         context,
         name=_name_for(name, owner),
@@ -83,7 +84,7 @@ async def create(
         self_service=True,
         secret=secret,
         transaction=transaction,
-        ends_with_maker=lasting_days > 0 or creator.ends_with_maker or creator.name.startswith("link+"),
+        ends_with_maker=lasting_days > 0 or creator.ends_with_maker or is_from_link,
     )
     return token
 
@@ -166,8 +167,9 @@ async def use_link(context: ServiceContext, transaction: Transaction, code: str)
 def display_name(name: str, *, owner: str, person: str = "") -> str:
     """Return a caller's name as its customer sees it: the person, else the token's short name, or `owner`."""
     # Strip the `~...` of a successor token, and the `:OWNER`.
-    given = name.partition("~")[0].removesuffix(_name_for("", owner))
-    return person or (owner if given.startswith("link+") else given)
+    owner_suffix = _name_for("", owner)
+    short_name = name.partition("~")[0].removesuffix(owner_suffix)
+    return person or (owner if short_name.startswith("link+") else short_name)
 
 
 async def _left_ms(queries: Queries, ends_at_ms: int) -> int:

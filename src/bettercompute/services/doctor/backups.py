@@ -7,6 +7,7 @@ contents. A streamed backup consists of parts and a manifest that describes them
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -71,7 +72,7 @@ async def check_damaged(context: DoctorContext) -> Finding:
     if not (names := await backups.damaged(context.database, page_size=_NAMED_MAX + 1)):
         return ok("no backup is known to be damaged")
     return warning(
-        f"these backups are damaged: {', '.join(names[:_NAMED_MAX])}{' and more' if names[_NAMED_MAX:] else ''}",
+        f"these backups are damaged: {_first_few(names)}",
         cure="put their files back and run `images verify NAME`, or make new backups and run `images remove NAME`",
     )
 
@@ -81,9 +82,8 @@ async def check_verified(context: DoctorContext) -> Finding:
     if not (problems := await backups.list_failed_verifications(context.database, page_size=_NAMED_MAX + 1)):
         return ok("no planned verification has failed")
     named = [f"{name} ({problem})" for name, problem in problems.items()]
-    more = " and more" if named[_NAMED_MAX:] else ""
     return warning(
-        f"these backups could not be verified: {', '.join(named[:_NAMED_MAX])}{more}",
+        f"these backups could not be verified: {_first_few(named)}",
         cure="fix what the reason names (see docs/reference/failures.md), and run `images verify NAME`",
     )
 
@@ -103,12 +103,16 @@ async def check_restorable(context: DoctorContext) -> Finding:
         f"{found[name].order.instance_name} ({printable(verdict.problem)})"
         for name, verdict in (broken or unrestorable).items()
     ]
-    sentence = f"no backup is restorable of: {', '.join(named[:_NAMED_MAX])}{' and more' if named[_NAMED_MAX:] else ''}"
+    sentence = f"no backup is restorable of: {_first_few(named)}"
     if broken:
         return failed(
             sentence, cure="fix the backup storage or put its files back, or run `instances backup NAME --wait 1h`"
         )
     return warning(sentence, cure="wait for the audits, which a process with the role api runs by itself")
+
+
+def _first_few(names: Sequence[str]) -> str:
+    return ", ".join(names[:_NAMED_MAX]) + (" and more" if len(names) > _NAMED_MAX else "")
 
 
 async def check_protection(context: DoctorContext) -> Finding:
@@ -204,10 +208,10 @@ async def check_stored(context: DoctorContext) -> Finding:
         return ok("this process has no backup storage to ask")
     # The samples begin at a random name.
     start = file_name(context.world.ids.random_bytes(NAME_BYTES))
-    names = (
+    plain_names = (
         await store_files.sample_backups(database, start=start, files=_SAMPLED_FILES) if CONFIGURED in clients else []
     )
-    plain = [image for name in names if (image := await images.get(database, name))]
+    plain = [image for name in plain_names if (image := await images.get(database, name))]
     streamed = [
         backup
         for backup in await backups.sample(database, start=start, count=_SAMPLED_FILES)
@@ -267,6 +271,7 @@ async def check_deletions(context: DoctorContext) -> Finding:
             f"the database was restored, so nothing is deleted from backup storage {names[0]} until it was scanned",
             cure=f"`stores scan {names[0]} --recovery-key FILE` adopts the backups that the database has forgotten",
         )
+    # Report the first kind whose deletion has failed: plain backups, streamed backups, or copies of images.
     backlog = await store_files.backlog(context.database)
     if not backlog.files:
         backlog = await backups.backlog(context.database)
