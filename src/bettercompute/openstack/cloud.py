@@ -74,7 +74,7 @@ class Api:
     ) -> _Shape | None:
         """Return the thing with this id. None: there is none, or `key` is no id."""
         try:
-            # Our own API would also take a name or the beginning of an id.
+            # Send only a whole id, because the native API would also match a name or the beginning of an id.
             return await self.call(shape, "GET", f"{collection}/{key}") if is_id(key) else None
         except Refusal as refusal:
             if refusal.code == Reason.NOT_FOUND:

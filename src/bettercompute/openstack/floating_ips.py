@@ -99,17 +99,18 @@ async def change_floating_ip(key: str, body: _Change, cloud: Caller) -> Json:
     addresses = await associations.list_floating_ips(cloud)
     address = _require_among(cloud, addresses, key)
     every_port = await _check_port_and_list_all(cloud, sent.port_id)
-    # Undeclared fields may only repeat their current values. The view is read only if the body has such fields.
+    # Undeclared fields may only repeat their current values. Building the view costs requests, so skip it without them.
     sent.check(cloud, await _view(cloud, address) if sent.model_extra else None)
     port = _port_for(sent, every_port, others=[other for other in addresses if other is not address])
     if sent.description is not None:
         address = await associations.relabel(cloud, address, {pins.DESCRIPTION: sent.description})
+    disassociates = not sent.model_fields_set or (not sent.port_id and "port_id" in sent.model_fields_set)
     if port is not None:
         address = await _associate(cloud, address, port)
-        # `every_port` is reused only if the port had a server. Another port may have got one since it was read.
+        # Reuse `every_port` only if the port had a server. Otherwise `_associate` may have found that it has one now.
         if port["device_id"]:
             return {"floatingip": _neutron_view(cloud, address, every_port)}
-    elif "port_id" in sent.model_fields_set or not sent.model_fields_set:  # an explicit null, or an empty change
+    elif disassociates:
         address = await associations.disassociate(cloud, address)
     return {"floatingip": await _view(cloud, address)}
 
@@ -185,7 +186,8 @@ async def _allocate(cloud: Cloud, order: _Order) -> AddressShape:
     if order.subnet_id and order.subnet_id not in pools:
         raise refusals.unknown_reference("external subnet", order.subnet_id)
     # Recognise a request from Ansible's `auto_ip`. In a playbook's second run, it overlooks that the server has a
-    # public address, and would buy a floating IP that nobody asked for.
+    # public address, and would buy a floating IP that nobody asked for. For a customer without a router,
+    # `networks.list_networks` already prevents that, by not marking any network as external.
     may_be_auto_ip = cloud.is_sdk and order.fixed_ip_address and port and port["network_id"] == networks.SHARED_ID
     if may_be_auto_ip and await external_network.has_router(cloud):
         problem = f"the server is in the network {networks.SHARED}, so it gets no floating IP automatically"
@@ -262,6 +264,7 @@ def _port_for(sent: _Fields, every_port: Sequence[Json], *, others: Sequence[Add
 
 
 async def _associate(cloud: Cloud, address: AddressShape, port: Json) -> AddressShape:
+    """Associate an address with a port, and assign it to the port's server, even one that is just being created."""
     address = await associations.associate(cloud, address, port)
     if not port["device_id"]:
         # Terraform creates the port's server and the other ports concurrently. Those requests may have run before our
@@ -271,7 +274,8 @@ async def _associate(cloud: Cloud, address: AddressShape, port: Json) -> Address
                 if current["id"] == port["id"] and current["device_id"]:
                     return await associations.associate(cloud, address, current)
         except Refusal as refusal:
-            if refusal.status < HTTPStatus.INTERNAL_SERVER_ERROR:  # after a 5xx, the assignment may have succeeded
+            # Undo the association, except after a 5xx: the assignment may then have succeeded.
+            if refusal.status < HTTPStatus.INTERNAL_SERVER_ERROR:
                 await associations.relabel(cloud, address, {associations.PORT_LABEL: ""})
             raise
     return address
@@ -305,7 +309,7 @@ def _neutron_view(cloud: Cloud, address: AddressShape, every_port: Sequence[Json
         "port_id": port["id"] if port else None,
         "port_details": {name: port[name] for name in details} if port else None,
         "fixed_ip_address": associations.fixed_ip_of(port) if port else None,
-        "router_id": router_by_network.get(port["network_id"]) if port else None,  # ours need no router
+        "router_id": router_by_network.get(port["network_id"]) if port else None,  # a floating IP works without one
         "tags": tags.from_labels(address.labels),
     }
 

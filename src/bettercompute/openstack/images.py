@@ -46,8 +46,10 @@ class _Change(RequestBody):
 def image_of(instance: InstanceShape) -> tuple[str, str]:
     """Return our name of a server's image, and the name that clients see. Restoring a backup changes neither."""
     backup = instance.labels.get(pins.BACKUP)
-    # The recorded backup counts only while the server still has that backup's system, and was not reinstalled.
-    if backup and (instance.image == backup or instance.system_image == instance.labels.get(pins.BACKUP_SYSTEM)):
+    # `image` is what the disk was last written from, which a restore changes. `system_image` is what the system was
+    # installed from. If neither matches the recorded backup, the server has been reinstalled since.
+    has_system_of_backup = instance.system_image == instance.labels.get(pins.BACKUP_SYSTEM)
+    if backup and (instance.image == backup or has_system_of_backup):
         return backup, instance.labels.get(pins.BACKUP_TITLE, backup)
     name = instance.system_image or _WITHOUT_IMAGE
     return name, name
@@ -71,8 +73,8 @@ def is_saving(workflow: WorkflowShape) -> bool:
 
 def check_fits(image: ImageShape, sizes: PlanShape | InstanceShape) -> None:
     """Refuse a flavor below the minimum that a client has set for an image."""
-    # The disk size is rounded up to GiB.
-    for field, flavor_size in (("min_disk", -(-sizes.disk_bytes // GIB)), ("min_ram", sizes.memory_bytes // MIB)):
+    disk_gib = -(-sizes.disk_bytes // GIB)  # rounded up
+    for field, flavor_size in (("min_disk", disk_gib), ("min_ram", sizes.memory_bytes // MIB)):
         if flavor_size < (minimum := image_views.minimum(image, field)):
             raise refusals.invalid(
                 f"the image's {field} is {minimum}, and the flavor has {flavor_size}: choose a larger flavor"
@@ -108,7 +110,7 @@ async def show_image(key: str, cloud: Caller) -> Json:
         return await _view(cloud, image)
     if is_uuid(key):
         async for instance in cloud.api.each(InstanceShape, "instances"):
-            if (view := await _image_of_server(cloud, instance, key)) is not None:
+            if (view := await _unstored_image_view(cloud, instance, key)) is not None:
                 return view
     raise refusals.not_found("image", key)
 
@@ -193,9 +195,9 @@ async def _list_views_and_labels(
 
     `hidden` selects only the hidden images. `by_tag` says that the caller will filter the result by tag.
     """
-    # Servers first, so that an image that is finished meanwhile is not missed.
+    # Read the servers before the images. A backup that finishes in between then appears in both, not in neither.
     servers = await cloud.api.every(InstanceShape, "instances")
-    # Reversed, so that an older server overwrites a newer one.
+    # The list has the oldest server first. Reverse it, so that an older server overwrites a newer one.
     oldest_server_by_image = {
         image_of(server)[0]: server for server in reversed(servers) if pins.BACKUP in server.labels
     }
@@ -207,8 +209,8 @@ async def _list_views_and_labels(
     stored_names = {image.name for image in stored}
     # A server's backup may be missing only because a restored database has forgotten it. Terraform's `most_recent`
     # would then pick an older image, and erase the server. So refuse until backup storage has been scanned.
-    missing = {name: server for name, server in oldest_server_by_image.items() if name not in stored_names}
-    if any(name == server.labels[pins.BACKUP] for name, server in missing.items()):
+    backups_in_use = {name for name, server in oldest_server_by_image.items() if name == server.labels[pins.BACKUP]}
+    if backups_in_use - stored_names:
         await _check_scanned(cloud)
     if by_tag:
         _check_no_tags_lost([image for image in stored if image.name in oldest_server_by_image])
@@ -253,7 +255,7 @@ async def _oldest_server(cloud: Cloud, image: ImageShape) -> InstanceShape | Non
 
 
 def _as_known(image: ImageShape, server: InstanceShape | None) -> ImageShape:
-    """Return a copy of an image with the name that clients see.
+    """Return a copy of an image as clients know it: with their name for it, and with a label for `os_hidden`.
 
     `server` is the oldest server that was created from the image, if any. While it exists, the image keeps the name
     that it had at that server's creation. If the image was listed then, it stays listed.
@@ -266,7 +268,8 @@ def _as_known(image: ImageShape, server: InstanceShape | None) -> ImageShape:
         _, title = image_of(server)
         is_hidden = is_hidden and pins.BACKUP_HIDDEN in server.labels
     # A label by which the customer has hidden or shown the image comes last, so it wins.
-    labels = image_views.with_field({}, "os_hidden", is_hidden) | image.labels
+    hidden_label = image_views.with_field({}, "os_hidden", is_hidden)
+    labels = hidden_label | image.labels
     return image.model_copy(update={"title": title, "labels": labels})
 
 
@@ -290,7 +293,8 @@ async def _require_own_backup(cloud: Cloud, key: str) -> ImageShape:
     """Return the customer's own backup with this id, or refuse: no other image can be changed."""
     image = await _find_stored(cloud, key)
     if image is None:
-        if (await show_image(key, cloud))["status"] == "saving":
+        unstored_view = await show_image(key, cloud)  # of a backup in progress, or of a server's removed image
+        if unstored_view["status"] == "saving":
             raise refusals.conflict("this image is still being saved: wait until it is active")
         raise refusals.not_found("image", key)
     if not image.backup_of:
@@ -298,7 +302,7 @@ async def _require_own_backup(cloud: Cloud, key: str) -> ImageShape:
     return image
 
 
-async def _image_of_server(cloud: Cloud, instance: InstanceShape, key: str) -> Json | None:
+async def _unstored_image_view(cloud: Cloud, instance: InstanceShape, key: str) -> Json | None:
     """Return the view of an image that is not stored, if this server was made from it or is creating it."""
     name, title = image_of(instance)
     if image_id(name) == key:

@@ -55,7 +55,7 @@ class _Listing:
         self._query = {fields.get(name, name): values for name, values in self._query.items()}
 
     def page(self, items: Iterable[Json]) -> tuple[list[Json], str | None]:
-        """Return the items that the query selects, and the address of the next page."""
+        """Return the items that the query selects, and the URL of the next page, or None on the last page."""
         limit = self._limit
         marker = self.take("marker")  # the id of the previous page's last item
         chosen = self._sorted(list(items))
@@ -65,8 +65,9 @@ class _Listing:
                 raise _unknown_marker(marker)
             chosen = chosen[index + 1 :]
         chosen = self._filtered(chosen)
-        is_cinder, is_nova = "/volume/" in self._request.url.path, "/compute/" in self._request.url.path
-        if limit == 0 and is_nova:  # to Neutron, 0 is no limit
+        is_cinder = "/volume/" in self._request.url.path
+        is_nova = "/compute/" in self._request.url.path
+        if limit == 0 and is_nova:  # Nova answers `limit=0` with an empty page, whereas to Neutron it means no limit
             return [], None
         if not limit or len(chosen) < limit:
             return chosen, None
@@ -92,7 +93,9 @@ class _Listing:
 
     def is_full(self, items: list[Json]) -> bool:
         """Return whether `items` overflow the page after filtering, so that a `take_window` caller can stop reading."""
-        return not self._is_sorted() and 0 < (self._limit or 0) < len(self._filtered(items))
+        if self._is_sorted() or not self._limit:
+            return False
+        return len(self._filtered(items)) > self._limit
 
     def answer(self, plural: str, items: Iterable[Json], *, only: Collection[str] = ()) -> JSONResponse:
         """Return a page as Nova, Neutron and Cinder do, with `only` these fields or those that the query names."""
@@ -110,9 +113,7 @@ class _Listing:
     def _filtered(self, items: list[Json]) -> list[Json]:
         filters = [(name, values) for name, values in self._query.items() if self._is_filter(name, values, items)]
         for name, values in filters:
-            wanted = {
-                option for value in values for option in (value.split(",") if name == "tags" else _alternatives(value))
-            }
+            wanted = {option for value in values for option in _split_filter_value(name, value)}
             items = [item for item in items if _matches(item.get(name), wanted)]
         return items
 
@@ -138,7 +139,7 @@ class _Listing:
             return False
         if any(name in item for item in items):
             return True
-        # No item has this field. A false or empty value asks for nothing, so only another value is refused.
+        # No item has this field. A filter such as `deleted=false` excludes nothing, so ignore it, and refuse the rest.
         if items and not _FALSE_VALUES.issuperset(map(str.lower, values)):
             raise refusals.unsupported(f"the filter {shown(name)}", "leave it out")
         return False
@@ -148,8 +149,10 @@ def _unknown_marker(marker: str) -> refusals.Refusal:
     return refusals.invalid(f"the marker {shown(marker)} is not in this list: begin again without it")
 
 
-def _alternatives(value: str) -> list[str]:
-    """Return the values that a filter accepts. `in:a,b` accepts either."""
+def _split_filter_value(name: str, value: str) -> list[str]:
+    """Return the values that a filter names: several for `tags=a,b` and for `NAME=in:a,b`, and otherwise one."""
+    if name == "tags":
+        return value.split(",")
     return value.removeprefix("in:").split(",") if value.startswith("in:") else [value]
 
 

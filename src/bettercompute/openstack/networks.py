@@ -37,7 +37,7 @@ SHARED_SUBNETS: Final = {4: derived_id("subnet", SHARED), 6: derived_id("subnet"
 PATH: Final = "private-networks"
 _SUBNET_WAITS_S: Final = (0.1, 0.4, 1, 1.5, 2)
 _PORT_SECURITY: Final = "openstack/port-security"
-"""The default for new ports, if a client has changed it."""
+"""The label that holds the default port security of new ports, if a client has changed it since the creation."""
 # Our name for a network that was created without one. A restore may lose the label that marks such a
 # network, but the name survives.
 _UNNAMED: Final = re.compile("unnamed-[0-9a-f]{8}")
@@ -127,7 +127,8 @@ def name_of(network: PrivateNetworkShape) -> str:
 
 def has_port_security(network: PrivateNetworkShape) -> bool:
     """Return whether a network's new ports have port security, unless they say otherwise."""
-    return {"true": True, "false": False}.get(network.labels.get(_PORT_SECURITY, ""), network.filtered)
+    changed_to = network.labels.get(_PORT_SECURITY)
+    return changed_to == "true" if changed_to in {"true", "false"} else network.filtered
 
 
 def subnets_of(network: PrivateNetworkShape) -> dict[str, SubnetShape]:
@@ -151,9 +152,10 @@ async def list_networks(cloud: Caller, listing: Listing, request: Request) -> Re
     # added ours, so ours is then hidden.
     is_hidden = any(network["name"] == external_network.NAME for network in own)
     external = [] if is_hidden else [await external_network.view(cloud)]
-    # `is_sdk`: the client is built on openstacksdk, as Ansible is.
-    if external and cloud.is_sdk and not request.query_params and not await external_network.has_router(cloud):
-        # Ansible's default `auto_ip` reads this list, and would buy a floating IP for each public server.
+    # Ansible is built on openstacksdk. Its default `auto_ip` reads the unfiltered list, and if it finds an external
+    # network, it buys a floating IP for each public server. So only a customer with a router sees that flag there.
+    may_be_auto_ip = cloud.is_sdk and not request.query_params
+    if external and may_be_auto_ip and not await external_network.has_router(cloud):
         del external[0]["router:external"]
     return listing.answer("networks", [_shared_view(cloud), *external, *own])
 

@@ -100,7 +100,8 @@ async def build_order_fields(
         nic_groups.append(None)  # the NIC in the shared network has no client-created port, and so no groups of its own
     firewalls = await _groups_for(cloud, groups, nic_groups)
     fields: Json = {"join": [join.request_item for join in joins], "private_only": private_only}
-    fields |= {"firewalls": firewalls} if firewalls else {"allow": ["icmp"]}  # without any rule it would be open
+    # Neutron closes a server without groups, whereas ours is open if it has no rule at all. So give it a harmless one.
+    fields |= {"firewalls": firewalls} if firewalls else {"allow": ["icmp"]}
     return fields, {key: name for join in joins for key, name in join.labels.items()}
 
 
@@ -125,6 +126,7 @@ async def attach_interface(body: _Attachment, cloud: Caller, server: Server) -> 
         raise refusals.unsupported("two ports of a server in one network")
     server_groups = sorted(firewall.firewall_id for firewall in server.firewalls)
     default_groups = await security_groups.resolve_group_ids(cloud, [])
+    # The new NIC gets the server's groups. So its port may name only those, or have the implicit `default`.
     if join.groups not in (None, server_groups, default_groups):
         raise per_port_groups_error()
     labels_path = f"instances/{server.instance_id}/labels"
@@ -157,7 +159,7 @@ async def detach_interface(port: str, cloud: Caller, server: Server) -> Response
     """Let a stopped server leave a private network."""
     network_id = find_by_id_or_404(port_views.list_server_ports(cloud, server), port, noun="port")["network_id"]
     nic = next((network for network in server.private_networks if network.network_id == network_id), None)
-    if nic is None:
+    if nic is None:  # the port is in the shared network
         raise refusals.unsupported(f"a server without the network {networks.SHARED}")
     changed_server = await _change_networks(cloud, server, {"leave": [nic.name]})
     await associations.sync_floating_ips_with_ports(cloud, changed_server, before=server, detached=port)
@@ -179,23 +181,28 @@ async def _change_networks(cloud: Cloud, server: InstanceShape, change: Json) ->
 
 async def _join_for(cloud: Cloud, nic: Nic) -> _Join:
     """Return how a server joins a private network: with the port that `nic` names, or else with a new NIC."""
-    if nic.port:
-        if (port := await cloud.api.find(ReservedAddressShape, port_views.RESERVED, nic.port)) is None:
-            await networks.check_none_lost_in_restore(cloud, nic.port)
-            raise refusals.unknown_reference("unused port", nic.port)
-        if nic.uuid not in (None, "", port.network_id) or str(nic.fixed_ip or port.address) != port.address:
-            raise refusals.invalid(f"the port {nic.port} has another network or IP address: give only the port")
-        network = await networks.require_network_from_body(cloud, port.network_id)
-        await shared_addresses.check_pairs(cloud, port_views.build_reserved_port(cloud, port, network, None), network)
-        is_filtered = port_views.has_port_security(port, network)
-        options = port.labels.get(port_views.OPTIONS, "")
-        return _Join(
-            network, f"{network.name}={port.address}{options}", is_filtered, port.firewalls if is_filtered else None
-        )
+    return await (_join_with_port(cloud, nic, nic.port) if nic.port else _join_with_new_nic(cloud, nic))
+
+
+async def _join_with_port(cloud: Cloud, nic: Nic, port_id: str) -> _Join:
+    if (port := await cloud.api.find(ReservedAddressShape, port_views.RESERVED, port_id)) is None:
+        await networks.check_none_lost_in_restore(cloud, port_id)
+        raise refusals.unknown_reference("unused port", port_id)
+    if nic.uuid not in (None, "", port.network_id) or str(nic.fixed_ip or port.address) != port.address:
+        raise refusals.invalid(f"the port {port_id} has another network or IP address: give only the port")
+    network = await networks.require_network_from_body(cloud, port.network_id)
+    await shared_addresses.check_pairs(cloud, port_views.build_reserved_port(cloud, port, network, None), network)
+    is_filtered = port_views.has_port_security(port, network)
+    options = port.labels.get(port_views.OPTIONS, "")
+    groups = port.firewalls if is_filtered else None
+    return _Join(network, f"{network.name}={port.address}{options}", is_filtered, groups)
+
+
+async def _join_with_new_nic(cloud: Cloud, nic: Nic) -> _Join:
     network = await networks.require_network_with_subnet(cloud, nic.uuid or "")
     is_filtered = networks.has_port_security(network)
     options = ""
-    if is_filtered != network.filtered:
+    if is_filtered != network.filtered:  # a client has changed the network's default since its creation
         options = "+filtered" if is_filtered else "+unfiltered"
     if not nic.fixed_ip:
         return _Join(network, network.name + options, is_filtered)

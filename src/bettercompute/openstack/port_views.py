@@ -52,7 +52,7 @@ def list_server_ports(cloud: Cloud, server: InstanceShape) -> list[Json]:
         view = port(nic.network_id, nic.mac_address, private, key=nic.reservation_id)
         allowed = [address.removesuffix("/32") for address in nic.allowed_addresses]
         if nic.filtered:
-            view |= security_fields | _pairs(allowed, nic.mac_address)
+            view |= security_fields | _pairs_field(allowed, nic.mac_address)
         found.append(view)
     return found
 
@@ -76,19 +76,19 @@ def build_reserved_port(
     allowed = reserved.labels.get(OPTIONS, "").split("+")[2:]
     if has_port_security(reserved, network):
         view |= {"port_security_enabled": True, "security_groups": reserved.firewalls}
-        view |= _pairs(allowed, reserved.mac_address)
+        view |= _pairs_field(allowed, reserved.mac_address)
     if nic:
+        # While a server has the port, its NIC has the current settings, so that view replaces the one above.
         # Terraform compares the pairs as strings, so restore the `/32` wherever the client wrote it.
-        nic_pairs = [item["ip_address"] for item in nic["allowed_address_pairs"]]
-        view = nic | _pairs(
-            [f"{item}/32" if f"{item}/32" in allowed else item for item in nic_pairs], nic["mac_address"]
-        )
+        nic_allowed = [pair["ip_address"] for pair in nic["allowed_address_pairs"]]
+        as_written = [f"{prefix}/32" if f"{prefix}/32" in allowed else prefix for prefix in nic_allowed]
+        view = nic | _pairs_field(as_written, nic["mac_address"])
     description = reserved.labels.get(pins.DESCRIPTION, "")
     return view | {"name": reserved.title, "description": description, "tags": tags.from_labels(reserved.labels)}
 
 
 def has_port_security(reserved: ReservedAddressShape, network: PrivateNetworkShape) -> bool:
-    """Return whether a port has port security."""
+    """Return whether a port has port security. A port without stored options follows its network."""
     return reserved.labels[OPTIONS] != "+unfiltered" if OPTIONS in reserved.labels else network.filtered
 
 
@@ -142,5 +142,5 @@ def _address(address: str, mac_address: str, kind: str = "fixed") -> Json:
     return {"addr": address, "version": version, "OS-EXT-IPS:type": kind, "OS-EXT-IPS-MAC:mac_addr": mac_address}
 
 
-def _pairs(prefixes: Sequence[str], mac_address: str) -> Json:
+def _pairs_field(prefixes: Sequence[str], mac_address: str) -> Json:
     return {"allowed_address_pairs": [{"ip_address": prefix, "mac_address": mac_address} for prefix in prefixes]}

@@ -151,6 +151,7 @@ async def change_port(key: str, body: _PortChange, cloud: Caller) -> Json:
     if sent.security_groups is not None:
         named = [group for group in sent.security_groups if group != port["device_id"]]
         groups = await security_groups.resolve_group_ids(cloud, named) if named else []
+    # A port is stored in its server, in its reserved address, or in both. Change each that exists.
     if server := await cloud.api.find(InstanceShape, "instances", port["device_id"]):
         await _change_nic(cloud, server, port, options, groups)
         if reserved is None and (sent.name, sent.description) != (None, None):
@@ -208,12 +209,11 @@ async def _views(
     if reserved is None:
         reserved = await cloud.api.every(ReservedAddressShape, port_views.RESERVED)
     if reserved:
-        known = {item.network_id: item for item in await cloud.api.every(PrivateNetworkShape, networks.PATH)}
-        for item in reserved:
-            if network := known.get(item.network_id):
-                found[item.reservation_id] = port_views.build_reserved_port(
-                    cloud, item, network, found.get(item.reservation_id)
-                )
+        network_by_id = {item.network_id: item for item in await cloud.api.every(PrivateNetworkShape, networks.PATH)}
+        for address in reserved:
+            if network := network_by_id.get(address.network_id):
+                nic_view = found.get(address.reservation_id)  # a NIC with a reserved address has that reservation's id
+                found[address.reservation_id] = port_views.build_reserved_port(cloud, address, network, nic_view)
     return list(found.values())
 
 
@@ -287,18 +287,19 @@ def _join_options_after(sent: _Change, port: Json) -> str:
 async def _change_nic(cloud: Cloud, server: InstanceShape, port: Json, options: str, groups: list[str] | None) -> None:
     """Apply a port's new options and groups to its server. `groups` is None if they are unchanged."""
     change: Json = {}
-    current_options = _join_options_after(_Change(), port)
+    current_options = _join_options_after(_Change(), port)  # an empty change leaves them as they are
     if options != current_options:
         nic = next((network for network in server.private_networks if network.network_id == port["network_id"]), None)
         if nic is None:
             raise refusals.unsupported(f"changing port security or allowed addresses in the network {networks.SHARED}")
         change["join"] = [nic.name + options]
-    current = {firewall.firewall_id for firewall in server.firewalls}
-    if groups is not None and options != "+unfiltered" and set(groups) != current:
+    current_groups = {firewall.firewall_id for firewall in server.firewalls}
+    if groups is not None and options != "+unfiltered" and set(groups) != current_groups:
         # Groups apply to the whole server, so they may change only if no other port of it would be affected.
         others = (other for other in port_views.list_server_ports(cloud, server) if other["id"] != port["id"])
         if any(other["port_security_enabled"] or other["network_id"] == networks.SHARED_ID for other in others):
             raise nics.per_port_groups_error()
-        change |= {"add_firewalls": sorted(set(groups) - current), "remove_firewalls": sorted(current - set(groups))}
+        change["add_firewalls"] = sorted(set(groups) - current_groups)
+        change["remove_firewalls"] = sorted(current_groups - set(groups))
     if change:
         await cloud.api.send("PATCH", f"instances/{server.instance_id}", change)

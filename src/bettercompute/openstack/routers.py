@@ -79,8 +79,12 @@ class _Interface(RequestBody):
 async def interfaces(cloud: Cloud) -> list[Json]:
     """Return the ports of the customer's routers."""
     attached = [candidate for candidate in await cloud.api.every(RouterShape, _PATH) if candidate.network_id]
-    known = await cloud.api.every(PrivateNetworkShape, networks.PATH) if attached else []
-    return [_port(cloud, found, subnet) for found in attached for subnet in _subnets_of(found, known)]
+    all_networks = await cloud.api.every(PrivateNetworkShape, networks.PATH) if attached else []
+    return [
+        _port(cloud, native_router, subnet)
+        for native_router in attached
+        for subnet in _subnets_of(native_router, all_networks)
+    ]
 
 
 @router.get("")
@@ -88,7 +92,9 @@ async def list_routers(cloud: Caller, listing: Listing) -> Response:
     """List routers."""
     # This call refuses while a restored database lacks a network, because that network's router may be missing too.
     await networks.list_private_networks(cloud)
-    return listing.answer("routers", [_view(cloud, found) for found in await cloud.api.every(RouterShape, _PATH)])
+    return listing.answer(
+        "routers", [_view(cloud, native_router) for native_router in await cloud.api.every(RouterShape, _PATH)]
+    )
 
 
 @router.post("", status_code=201)
@@ -109,13 +115,13 @@ async def show_router(key: str, cloud: Caller, listing: Listing) -> Json:
 @router.put("/{key}")
 async def change_router(key: str, body: _Body, cloud: Caller) -> Json:
     """Change the name or the description, or set or clear the gateway."""
-    found = await _get_router(cloud, key)
+    native_router = await _get_router(cloud, key)
     labels = body.router.labels()
-    body.router.check(cloud, _view(cloud, found))
+    body.router.check(cloud, _view(cloud, native_router))
     # None: the request does not mention the gateway. An empty label: it clears the gateway.
     nat = None if labels[_GATEWAY] is None else bool(labels[_GATEWAY])
     change = {**pins.build_label_request(labels, title=body.router.name), "nat": nat}
-    return {"router": _view(cloud, await _change(cloud, found, change))}
+    return {"router": _view(cloud, await _change(cloud, native_router, change))}
 
 
 @router.delete("/{key}", status_code=204)
@@ -127,28 +133,28 @@ async def delete_router(key: str, cloud: Caller) -> None:
 @router.put("/{key}/add_router_interface")
 async def add_interface(key: str, body: _Interface, cloud: Caller) -> Json:
     """Attach a subnet. Its servers get their way out, also those that run already."""
-    found = await _get_router(cloud, key)
+    native_router = await _get_router(cloud, key)
     if body.port_id or not body.subnet_id:
         raise refusals.unsupported("a router's interface without a subnet_id, or with a port", "give only subnet_id")
     if (subnet := await subnets.find(cloud, body.subnet_id)) is None:
         raise refusals.unknown_reference("subnet of your own", body.subnet_id)
     if subnet.shape.gateway == "":
         raise refusals.invalid("a router's subnet must have a gateway: give the subnet a gateway_ip")
-    await _change(cloud, found, {"network": subnet.network.name, "subnet": subnet.shape.range})
-    return _interface(cloud, found, subnet)
+    await _change(cloud, native_router, {"network": subnet.network.name, "subnet": subnet.shape.range})
+    return _interface_view(cloud, native_router, subnet)
 
 
 @router.put("/{key}/remove_router_interface")
 async def remove_interface(key: str, body: _Interface, cloud: Caller) -> Json:
     """Detach a subnet, also one that has servers."""
-    found = await _get_router(cloud, key)
+    native_router = await _get_router(cloud, key)
     if not (given_ids := pins.drop_empty_labels(body.model_dump())):
         raise refusals.invalid("the interface is not named: give subnet_id or port_id")
-    for subnet in _subnets_of(found, await cloud.api.every(PrivateNetworkShape, networks.PATH)):
-        interface = _interface(cloud, found, subnet)
+    for subnet in _subnets_of(native_router, await cloud.api.every(PrivateNetworkShape, networks.PATH)):
+        interface = _interface_view(cloud, native_router, subnet)
         if given_ids.items() <= interface.items():  # the interface matches each id that the client gave
             # An empty network detaches the subnet.
-            await _change(cloud, found, {"network": "", "subnet": subnet.shape.range})
+            await _change(cloud, native_router, {"network": "", "subnet": subnet.shape.range})
             return interface
     raise refusals.not_found("interface of this router", min(given_ids.values()))
 
@@ -165,62 +171,64 @@ tags.add_routes(router, "/{key}", _labels, _set_labels)
 
 
 async def _get_router(cloud: Cloud, key: str) -> RouterShape:
-    if (found := await cloud.api.find(RouterShape, _PATH, key)) is None:
+    if (native_router := await cloud.api.find(RouterShape, _PATH, key)) is None:
         await networks.check_none_lost_in_restore(cloud, key)
         raise refusals.not_found("router", key)
-    return found
+    return native_router
 
 
-async def _change(cloud: Cloud, found: RouterShape, change: Json) -> RouterShape:
-    return await cloud.api.call(RouterShape, "PATCH", f"{_PATH}/{found.router_id}", change)
+async def _change(cloud: Cloud, native_router: RouterShape, change: Json) -> RouterShape:
+    return await cloud.api.call(RouterShape, "PATCH", f"{_PATH}/{native_router.router_id}", change)
 
 
-def _subnets_of(found: RouterShape, all_networks: Sequence[PrivateNetworkShape]) -> list[Subnet]:
+def _subnets_of(native_router: RouterShape, all_networks: Sequence[PrivateNetworkShape]) -> list[Subnet]:
     network_subnets = (
         Subnet(network, subnet)
         for network in all_networks
-        if network.network_id == found.network_id
+        if network.network_id == native_router.network_id
         for subnet in network.subnets
     )
     # A router without `ranges` serves all subnets of its network.
-    return [subnet for subnet in network_subnets if not found.ranges or subnet.shape.range in found.ranges]
+    return [
+        subnet for subnet in network_subnets if not native_router.ranges or subnet.shape.range in native_router.ranges
+    ]
 
 
-def _interface(cloud: Cloud, found: RouterShape, subnet: Subnet) -> Json:
+def _interface_view(cloud: Cloud, native_router: RouterShape, subnet: Subnet) -> Json:
     return {
         **cloud.owner_fields,
-        "id": found.router_id,
-        "port_id": derived_id("port", found.router_id, subnet.id),
+        "id": native_router.router_id,
+        "port_id": derived_id("port", native_router.router_id, subnet.id),
         "network_id": subnet.network.network_id,
         "subnet_id": subnet.id,
         "subnet_ids": [subnet.id],
     }
 
 
-def _port(cloud: Cloud, found: RouterShape, subnet: Subnet) -> Json:
-    interface = _interface(cloud, found, subnet)
+def _port(cloud: Cloud, native_router: RouterShape, subnet: Subnet) -> Json:
+    interface = _interface_view(cloud, native_router, subnet)
     # The port has no MAC address, and its only IP address is the subnet's gateway.
     port = port_views.build_base_port(
         cloud, interface["port_id"], interface["network_id"], "", {subnet.gateway or "": subnet.id}
     )
-    return port | {"device_id": found.router_id, "device_owner": DEVICE_OWNER, "status": "ACTIVE"}
+    return port | {"device_id": native_router.router_id, "device_owner": DEVICE_OWNER, "status": "ACTIVE"}
 
 
-def _view(cloud: Cloud, found: RouterShape) -> Json:
+def _view(cloud: Cloud, native_router: RouterShape) -> Json:
     gateway = {
-        "network_id": found.labels.get(_GATEWAY, external_network.ID),
+        "network_id": native_router.labels.get(_GATEWAY, external_network.ID),
         "enable_snat": True,
         "external_fixed_ips": _EXTERNAL_IPS,
     }
     return {
         **cloud.owner_fields,
-        "id": found.router_id,
-        "name": found.title or ("" if pins.UNNAMED in found.labels else found.name),
-        "description": found.labels.get(pins.DESCRIPTION, ""),
+        "id": native_router.router_id,
+        "name": native_router.title or ("" if pins.UNNAMED in native_router.labels else native_router.name),
+        "description": native_router.labels.get(pins.DESCRIPTION, ""),
         "status": "ACTIVE",
         "admin_state_up": True,
-        "external_gateway_info": gateway if found.nat else None,
+        "external_gateway_info": gateway if native_router.nat else None,
         "routes": [],
         "availability_zone_hints": [],
-        "tags": tags.from_labels(found.labels),
+        "tags": tags.from_labels(native_router.labels),
     }

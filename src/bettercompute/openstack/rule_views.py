@@ -65,6 +65,7 @@ class TrafficMatch(BaseModel):
 
     def _ports(self, protocol: str) -> str:
         first, last = self.port_range_min, self.port_range_max
+        # For ICMP, Neutron's two port fields hold the type and the code.
         if first is None and last is None:
             return ""
         if protocol == "icmp":
@@ -113,7 +114,7 @@ class Rule(NamedTuple):
 
 
 def rules_of(group: FirewallShape, names: GroupNames) -> Iterator[Rule]:
-    """Yield the rules of a group. A rule is yielded twice if it is stored both with and without an IP version."""
+    """Yield the rules of a group. Ids may repeat: `tcp/22` and `tcp/22@0.0.0.0/0` both yield the same IPv4 rule."""
     for stored in (*group.outbound_rules, *group.rules):
         for rule in split_by_ip_version(group.firewall_id, stored.rule, names):
             yield rule._replace(traffic=_as_sent(rule, stored.annotation, names), description=stored.description)
@@ -134,13 +135,13 @@ def split_by_ip_version(group_id: str, stored: str, names: GroupNames) -> Iterat
     first, _, last = detail.partition(":" if protocol == "icmp" else "-")
     if protocol != "icmp":
         last = last or first
-    kind, _, name = peer.partition(":")
-    if kind.startswith("firewall"):
-        remote_group_id = next((key for key in names if names[key] == name), None)
+    peer_kind, _, peer_name = peer.partition(":")
+    if peer_kind.startswith("firewall"):
+        remote_group_id = next((key for key, name in names.items() if name == peer_name), None)
         if remote_group_id is None:
             return  # A restored database has forgotten that group, so the rule admits nobody.
         remote_prefix = None
-        version = kind.removeprefix("firewall")
+        version = peer_kind.removeprefix("firewall")
     else:
         remote_group_id = None
         remote_prefix = peer or None

@@ -145,7 +145,9 @@ tags.add_routes(router, "/{key}", _labels, _set_labels)
 
 def of_server(server: InstanceShape) -> list[Json]:
     """Return the groups that a server shows. Ports that are open without a group count as a further one."""
-    names = [*map(name_of, server.firewalls), *([_PSEUDO_GROUP_NAME] if _pseudo_group_rules(server) else [])]
+    names = [name_of(firewall) for firewall in server.firewalls]
+    if _pseudo_group_rules(server):
+        names.append(_PSEUDO_GROUP_NAME)
     return [{"name": name} for name in names]
 
 
@@ -166,10 +168,9 @@ def port_security_fields(server: InstanceShape) -> Json:
     """Return the security fields of a port that is filtered by its server's rules."""
     if _is_unfiltered(server):
         return {"port_security_enabled": False, "security_groups": []}
-    ids = [
-        *(firewall.firewall_id for firewall in server.firewalls),
-        *([server.instance_id] if _pseudo_group_rules(server) else []),
-    ]
+    ids = [firewall.firewall_id for firewall in server.firewalls]
+    if _pseudo_group_rules(server):
+        ids.append(server.instance_id)  # the id of the pseudo group
     return {"port_security_enabled": True, "security_groups": ids}
 
 
@@ -228,7 +229,8 @@ async def resolve_group_ids(cloud: Cloud, names: Sequence[str]) -> list[str]:
             await list_all_groups(cloud)  # refuses with 503 if a group is outdated: it may have had this name
             if name != _DEFAULT:
                 raise refusals.unknown_reference("security group", name)
-        # `key` is None only if `default` could not be created. The order is then refused for the same reason.
+        # `key` is None only if `default` could not be created, as with a read-only token. The native API then
+        # refuses the caller's next request for the same reason.
         ids.append(key or _DEFAULT)
     ids = list(dict.fromkeys(ids))  # a request may name one group twice, by its name and by its id
     check_count(ids)
@@ -298,14 +300,15 @@ def _is_unfiltered(server: InstanceShape) -> bool:
 
 
 def _pseudo_group_rules(server: InstanceShape) -> list[str]:
-    """Return the rules that are open on a server without a group. Omit ICMP, which reaches closed servers too."""
+    """Return what is open on a server apart from its groups. Omit ICMP, which reaches closed servers too."""
     if server.inbound is None:
         return []
     if server.firewalls:
         # The host's public ports that are forwarded to the server, and that no rule covers.
         return server.inbound.published
     if not server.allow and any(nic.filtered for nic in server.private_networks):
-        return ["all"]  # NAT closes such a server to the internet, but nothing closes it to its private networks
+        # It has neither groups nor rules of its own. NAT may close it to the internet, but not to its private networks.
+        return ["all"]
     return [text for text in server.inbound.open if text != "icmp"]
 
 

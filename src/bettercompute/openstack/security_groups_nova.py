@@ -134,7 +134,9 @@ def _view(group: Json, names: dict[str, str]) -> Json:
 
 
 def _rule_view(rule: Json, names: dict[str, str]) -> Json:
-    protocol, peer = rule["protocol"], rule["remote_group_id"]
+    """Return Neutron's view of a rule in Nova's form. `names` has the names of the groups by id."""
+    protocol = rule["protocol"]
+    peer = rule["remote_group_id"]
     # Nova writes "any" as -1 in a rule with a protocol, and as the full port range for TCP and UDP.
     ports = [-1 if port is None and protocol else port for port in (rule["port_range_min"], rule["port_range_max"])]
     if ports == [-1, -1] and protocol.lower() in {"tcp", "udp"}:

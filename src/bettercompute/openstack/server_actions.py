@@ -60,7 +60,8 @@ class _Rebuild(ServerFields):
 
     def replaced_keys(self, server: InstanceShape) -> list[str]:
         """Return the keys of the labels that the rebuild removes, unless it sets them."""
-        return [*self.access_labels(), *(() if self.metadata is None else pins.metadata_in(server.labels))]
+        replaced_metadata = {} if self.metadata is None else pins.metadata_in(server.labels)
+        return [*self.access_labels(), *replaced_metadata]
 
 
 class _Group(RequestBody):
@@ -125,7 +126,7 @@ async def _resize(cloud: Cloud, server: InstanceShape, sent: _Resize) -> None:
     plan = await flavors.resolve_plan(cloud, sent.flavor)
     if plan.name == server.plan:
         raise refusals.invalid(f"the server has the flavor {plan.name} already: choose another")
-    # First the label, which may be refused: a client that gets an error must find the server unchanged.
+    # Set the label first, because that may be refused: a client that gets an error must find the server unchanged.
     await relabel(cloud, server, {pins.RESIZED_AT: datetime.now(UTC).isoformat(timespec="seconds")})
     # Nova does not resize a boot volume. A disk that has grown would also prevent a resize back to the former flavor.
     change = {"plan": plan.name, "restart_if_needed": True, "keep_disk": block_devices.is_volume_backed(server)}
@@ -170,15 +171,16 @@ def _keeps_root_disk(cloud: Cloud, server: InstanceShape, image: ImageShape) -> 
     Servers that release 0.5.0 created lack the label `pins.VOLUME_BACKED`. So a rebuild from Terraform with the
     server's current image also keeps the disk: Terraform sends one only for a server that boots from a volume.
     """
-    # `image_of` returns our name of the server's image, and the name that clients see.
-    return block_devices.is_volume_backed(server) or (cloud.is_terraform and image.name == images.image_of(server)[0])
+    current_image_name, _ = images.image_of(server)
+    return block_devices.is_volume_backed(server) or (cloud.is_terraform and image.name == current_image_name)
 
 
 async def _rebuild_without_erasing(
     cloud: Cloud, server: InstanceShape, image: ImageShape, sent: _Rebuild
 ) -> InstanceShape:
     """Change only the name and the labels. Nova would also restart the guest, which nothing here needs."""
-    if image.name not in {server.image, images.image_of(server)[0]}:
+    shown_image_name, _ = images.image_of(server)  # after a restore, this differs from `server.image`
+    if image.name not in {server.image, shown_image_name}:
         fix = "name the image that the volume was made from, or reinstall the server in the portal"
         raise refusals.invalid(f"a server that boots from a volume cannot be rebuilt with another image: {fix}")
     if sent.password:

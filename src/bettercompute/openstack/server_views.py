@@ -74,7 +74,7 @@ def status_of(instance: InstanceShape) -> Status:
     status = _BY_STATE.get(instance.state, _ERROR)
     if status is _ERROR or instance.state == "deleting":
         return status
-    if instance.rebuilding:
+    if instance.rebuilding:  # the host has not confirmed the new disk yet
         return _REBUILD
     if _shows_resize(instance, is_finished=not status.task):
         # A disk grows while the server runs, with no task. Only the host's confirmation shows that it has finished.
@@ -83,7 +83,9 @@ def status_of(instance: InstanceShape) -> Status:
     if instance.starting_after_rebuild:
         return _REBUILD
     # While Terraform waits for a new server, any status but BUILD and ACTIVE makes it order that server again.
-    return _BUILD if instance.provisioning and instance.state == "starting" else _with_workflow_task(status, instance)
+    if instance.provisioning and instance.state == "starting":
+        return _BUILD
+    return _with_workflow_task(status, instance)
 
 
 def _with_workflow_task(status: Status, instance: InstanceShape) -> Status:
@@ -95,8 +97,8 @@ def _with_workflow_task(status: Status, instance: InstanceShape) -> Status:
         return status._replace(
             task=status.task or ("image_uploading" if images.is_saving(workflow) else "image_backup")
         )
-    # `leaves_running`: the VM will run after this migration.
-    return MIGRATING if workflow.leaves_running and instance.state != "off" else status._replace(task="migrating")
+    runs_after_migration = workflow.leaves_running and instance.state != "off"
+    return MIGRATING if runs_after_migration else status._replace(task="migrating")
 
 
 def view(cloud: Cloud, instance: InstanceShape) -> Json:
@@ -165,6 +167,7 @@ def _shows_resize(instance: InstanceShape, *, is_finished: bool) -> bool:
     try:
         resized_at = datetime.fromisoformat(instance.labels[pins.RESIZED_AT])
         now = datetime.now(UTC)
+        # A resize with a restart ends at the last change of state. One without a restart does not change the state.
         ended_at = max(resized_at, datetime.fromisoformat(instance.state_since))
         return now - resized_at < _RESIZED_WITHIN and (not is_finished or now - ended_at < _CONFIRMED_AFTER)
     except KeyError, ValueError, TypeError:  # the customer can write anything into a label
@@ -172,4 +175,4 @@ def _shows_resize(instance: InstanceShape, *, is_finished: bool) -> bool:
 
 
 def _nova_time(time: str) -> str:
-    return f"{time[:19]}Z"
+    return f"{time[:19]}Z"  # without the fraction of a second

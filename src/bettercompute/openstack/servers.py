@@ -94,8 +94,7 @@ async def list_servers(cloud: Caller, listing: Listing) -> Response:
     required_tags = set(filter(None, listing.take("tags").split(",")))
     name_patterns.check(f"{name} {address}")  # refuses unsupported syntax in either pattern
     listing.rename(availability_zone="OS-EXT-AZ:availability_zone", uuid="id", project_id="tenant_id")
-    # For paging: the id after which to read, and the minimum number of rows.
-    marker, rows = listing.take_window()
+    after_id, rows_min = listing.take_window()
 
     def is_wanted(server: Json) -> bool:
         addresses = (item["addr"] for network in server["addresses"].values() for item in network)
@@ -110,7 +109,8 @@ async def list_servers(cloud: Caller, listing: Listing) -> Response:
         )
 
     found: list[Json] = []
-    async for page in cloud.api.pages(InstanceShape, "instances", {"after": marker} if marker else {}, first_rows=rows):
+    query = {"after": after_id} if after_id else {}
+    async for page in cloud.api.pages(InstanceShape, "instances", query, first_rows=rows_min):
         found += filter(is_wanted, (server_views.view(cloud, item) for item in page))
         if listing.is_full(found):
             break
@@ -148,7 +148,7 @@ async def create_server(body: _NewServer, cloud: Caller) -> Response:
         | (images.source_image_labels(image) if image else {})
         | block_devices.volume_backed_labels(order.block_device_mapping_v2 or ())
         | network_labels
-        | {pins.KEY: order.key_name or ""}
+        | {pins.KEY: order.key_name or ""}  # even if empty: it also marks a server that this API has created
         | pins.drop_empty_labels({pins.ZONE: order.availability_zone, **order.access_labels()})
         | tags.replace_in_labels({}, order.tag_list or ()),
     }

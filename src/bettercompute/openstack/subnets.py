@@ -30,7 +30,7 @@ router = APIRouter(prefix="/network/v2.0/subnets")
 # Allocation pools, each as its first and last IP address.
 _AddressRanges = list[tuple[IPv4Address, IPv4Address]]
 
-_FORMER_PREFIX: Final = "openstack/subnet-"
+_LEGACY_PREFIX: Final = "openstack/subnet-"
 """The prefix of the labels that release 0.4.0 gave to a network's only subnet."""
 
 
@@ -48,9 +48,9 @@ class Subnet(NamedTuple):
     @property
     def prefix(self) -> str:
         """Return the prefix of its keys in the network's labels."""
-        has_former = any(key.startswith(_FORMER_PREFIX) for key in self.network.labels)
+        has_legacy_labels = any(key.startswith(_LEGACY_PREFIX) for key in self.network.labels)
         is_first = self.shape.range == self.network.range
-        return _FORMER_PREFIX if has_former and is_first else f"openstack/{self.shape.range}/"
+        return _LEGACY_PREFIX if has_legacy_labels and is_first else f"openstack/{self.shape.range}/"
 
     @property
     def labels(self) -> dict[str, str]:
@@ -61,9 +61,9 @@ class Subnet(NamedTuple):
     @property
     def gateway(self) -> str | None:
         """Return the address that is kept free for a router."""
-        # Empty means "no gateway". None means that it was never set, so the labels or the default decide.
         if self.shape.gateway is not None:
-            return self.shape.gateway or None
+            return self.shape.gateway or None  # empty means that the subnet has no gateway
+        # The native field was never set, so the labels from `_labels_for` decide, or else the default.
         first = str(IPv4Network(self.shape.range)[1]) if self.shape.first_reserved else None
         return None if "no-gateway" in self.labels else self.labels.get("gateway", first)
 
@@ -122,9 +122,10 @@ async def create_subnet(body: _NewSubnet, cloud: Caller) -> Json:
         raise refusals.unsupported("IPv6 subnets")
     network = await networks.require_network_from_body(cloud, order.network_id)
     # One request adds the range with its settings, because a server may be waiting to join.
-    settings = _settings(order, _pools_for(order, Subnet(network, SubnetShape(range=order.cidr))))
+    planned_subnet = Subnet(network, SubnetShape(range=order.cidr))
+    settings = _settings(order, _pools_for(order, planned_subnet))
     network = await _change(cloud, network, {"add_range": order.cidr, **settings})
-    subnet = Subnet(network, network.subnets[-1])
+    subnet = Subnet(network, network.subnets[-1])  # a new range comes last
     try:
         # Clear any labels that a deleted subnet with the same range has left behind.
         labels = dict.fromkeys(subnet.labels, "") | pins.drop_empty_labels(_labels_for(order))
@@ -186,11 +187,11 @@ async def _change(cloud: Cloud, network: PrivateNetworkShape, payload: Json) -> 
 
 
 def _labels_for(sent: _Change) -> dict[str, str | None]:
+    """Return the labels that a request changes. None leaves a label as it is, and an empty value removes it."""
     gateway = {"gateway": str(sent.gateway_ip or ""), "no-gateway": "" if sent.gateway_ip else "true"}
     return {
         "name": sent.name,
         "description": sent.description,
-        # None leaves the label as it is, and an empty value removes it.
         "no-dhcp": {None: None, True: "", False: "true"}[sent.enable_dhcp],
         **(gateway if "gateway_ip" in sent.model_fields_set else {}),
     }

@@ -118,11 +118,11 @@ Volume = Annotated[PoolVolumeShape, Depends(_volume)]
 @router.get("/detail")
 async def list_volumes(cloud: Caller, listing: Listing) -> Response:
     """List volumes."""
-    wanted = _metadata_filter(listing.take("metadata") or "{}").items()
+    required_metadata = _metadata_filter(listing.take("metadata") or "{}").items()
     found = (
         _view(cloud, volume)
         for volume in await cloud.api.every(PoolVolumeShape, "volumes")
-        if wanted <= volume.labels.items()
+        if required_metadata <= volume.labels.items()
     )
     return listing.brief_or_detailed("volumes", found)
 
@@ -131,7 +131,7 @@ async def list_volumes(cloud: Caller, listing: Listing) -> Response:
 async def create_volume(body: _NewVolume, cloud: Caller) -> Json:
     """Order an empty volume, or one that a server can boot from."""
     order = body.volume
-    # The client's name becomes the title. An empty native name lets our API choose one.
+    # The client's name becomes the title, and `name` is the native one. If that is empty, our API chooses it.
     name = "" if order.name else f"volume-{secrets.token_hex(4)}"
     flavor = (body.hints or _Hints()).flavor or (order.metadata or {}).get(_FOR_FLAVOR)
     if order.availability_zone and order.availability_zone != cloud.region:
@@ -227,11 +227,11 @@ async def remove_item(name: str, cloud: Caller, volume: Volume) -> Response:
 async def _name_in_zone(cloud: Cloud, zone: str, *, flavor: str | None) -> str:
     """Return our name for a new volume, or refuse a zone in which no server could attach it."""
     plans = await cloud.api.every(PlanShape, "plans")
-    fitting = {plan.name for plan in plans if plan.takes_volumes and flavor in {None, "", plan.name}}
+    suitable_plans = {plan.name for plan in plans if plan.takes_volumes and flavor in {None, "", plan.name}}
     sites = [
         location.site
         for location in await cloud.api.every(LocationShape, "locations")
-        if fitting.intersection(location.plans)
+        if suitable_plans.intersection(location.plans)
     ]
     name = f"volume-{secrets.token_hex(4)}-in-{zone}"
     if zone not in sites or not _ZONED_NAME.fullmatch(name):
@@ -262,6 +262,7 @@ def _labels_for(sent: _Described, current: Mapping[str, str]) -> dict[str, str]:
 async def _relabel(
     cloud: Cloud, volume: PoolVolumeShape, labels: Mapping[str, str], *, remove: Iterable[str], title: str | None = None
 ) -> PoolVolumeShape:
+    """Set `labels`, and remove the keys in `remove`, except those that are also in `labels`."""
     change = {"title": title, "set": labels, "remove": [name for name in remove if name not in labels]}
     return await cloud.api.call(PoolVolumeShape, "PATCH", f"volumes/{volume.volume_id}/labels", change)
 

@@ -148,19 +148,21 @@ async def control_plane(
     check_files(config, KeyFolder(config.pki_path), roles=roles, world=world)
     await migrations.require_current(dsn)
     registry = process_registry()
-    checks: list[Check] = []
+    readiness_checks: list[Check] = []
     liveness_checks: list[Check] = []
     async with contextlib.AsyncExitStack() as stack:
         renewing = ControllerSet([renewal], world=world)
         renewing.start()
         stack.push_async_callback(renewing.stop)
         archiver = Archiver(config, dsn=dsn)
-        stack.push_async_callback(archiver.stop)  # after the roles, so that it saves their last changes
+        # Callbacks run in reverse, so the archiver stops after the roles, and saves their last changes.
+        stack.push_async_callback(archiver.stop)
         joining = None
         if needs_service_keys(roles, config):
             joining = await _open_join_parts(stack, config, dsn=dsn, roles=roles, world=world)
         if ServerRole.API in roles:
-            # On a busy machine this import blocks the loop for longer than a query or a gateway's lease may take.
+            # Load the API's module before the worker and the gateway start. On a busy machine the import blocks the
+            # event loop for so long that their queries would time out, and the gateway's lease would expire.
             importlib.import_module("bettercompute.server.operators_api")
         if ServerRole.WORKER in roles:
             worker_database = (
@@ -188,7 +190,7 @@ async def control_plane(
                 world=world,
                 store_client=store_client,
             )
-            checks.append(lambda: _check_database_ready(worker_database))
+            readiness_checks.append(lambda: _check_database_ready(worker_database))
         gateway = gateway_url = websocket_url = processes = None
         if ServerRole.GATEWAY in roles:
             gateway_url = advertised_url(config, KeyFolder(config.pki_path), gateway_is_here=True)
@@ -206,21 +208,21 @@ async def control_plane(
                 )
                 registry.of_children = processes.metrics  # `/metrics` then includes those of the gateway processes
                 websocket_url = processes.websocket_url
-                checks.append(functools.partial(_check_gateway_ready, processes))
+                readiness_checks.append(functools.partial(_check_gateway_ready, processes))
                 liveness_checks.append(processes.check_alive)
                 export_process_counts(registry, wanted=count, running=processes.count_running)
             else:
                 gateway, websocket_url = await _start_gateway(
                     stack, config, dsn=dsn, joining=joining, registry=registry, world=world
                 )
-                checks.append(functools.partial(_check_gateway_ready, gateway))
+                readiness_checks.append(functools.partial(_check_gateway_ready, gateway))
                 export_process_counts(registry, wanted=1, running=lambda: 1)
         api_url = internal_url = operator_token = None
         if ServerRole.API in roles:
             assert joining is not None, "the api needs the service keys"
             operator_token = await ensure_operator_token(joining.database, state_dir=config.state_path, world=world)
             if config.api.openstack:
-                from bettercompute.store import customers  # imported late, for the reason below
+                from bettercompute.store import customers  # imported late, because gateways do not need it
 
                 await customers.set_region(joining.database, config.api.openstack_region)
             # Imported late, because it doubles the start time and memory of a process, and gateways do not need it.
@@ -241,7 +243,7 @@ async def control_plane(
                 internal_url = _start_internal(stack, config, joining=joining)
         elif config.health.host:
             listener = listen(config.health.host, config.health.port, purpose="health")
-            health_app = create_health_app(checks=checks, registry=registry, liveness_checks=liveness_checks)
+            health_app = create_health_app(checks=readiness_checks, registry=registry, liveness_checks=liveness_checks)
             health = HttpServer(health_app, listener=listener)
             stack.push_async_callback(health.stop)
         archiver.start()  # after the roles, or each failed start of the server would store a base backup

@@ -106,7 +106,7 @@ def save(
             }
         )
         size = file.tell()
-    if not lost:
+    if not lost:  # a backup that lacks needed keys does not count as the last good one
         last_backup.note_backup(config)
     return BackupResult(size=size, made_at=made_at, keys=len(keys), database=describe(config, facts), lost=lost)
 
@@ -139,9 +139,10 @@ def restore(config: ServerConfig, path: Path, *, replace: bool, now_ms: int) -> 
         manifest = backup.manifest
         check_embedded_stopped(config)
         keys = checked_keys(config, backup, source=str(path), replace=replace)
-        old_database_folder = config.state_path.absolute() / "postgres" / f"cluster.replaced-{now_ms}"
+        embedded_folder = config.state_path.absolute() / "postgres"
+        old_database_folder = embedded_folder / f"cluster.replaced-{now_ms}"
         # Check the existing database here, because for an embedded one `_database_to_fill` yields a new, empty cluster.
-        if not replace and (config.database.dsn or embedded.exists(old_database_folder.parent)):
+        if not replace and (config.database.dsn or embedded.exists(embedded_folder)):
             with database(config) as dsn:
                 _check_replaceable(asyncio.run(dumps.inspect(dsn)), replace=False)
         with _database_to_fill(config, keep_as=old_database_folder) as dsn, asyncio.Runner() as runner:
@@ -150,7 +151,7 @@ def restore(config: ServerConfig, path: Path, *, replace: bool, now_ms: int) -> 
             staged = stage_keys(config.pki_path, keys)
             with backup.stream(DATABASE) as dump:
                 dumps.load(dsn, dump, dumped_by=manifest["postgresql"], into=facts, as_restored=True)
-            waiting = runner.run(_finish(dsn, facts))
+            waiting = runner.run(_finish_restore(dsn, facts))
             lost = runner.run(_lost_in_restored(dsn, keys))
             old_keys_folder = install_keys(config, backup, staged, now_ms=now_ms)
     return RestoreResult(
@@ -168,7 +169,11 @@ def restore(config: ServerConfig, path: Path, *, replace: bool, now_ms: int) -> 
 
 @contextlib.contextmanager
 def _database_to_fill(config: ServerConfig, *, keep_as: Path) -> Iterator[str]:
-    """Yield the DSN to restore into. An embedded database replaces the old, perhaps broken one only when complete."""
+    """Yield the DSN to restore into.
+
+    An embedded database is restored into a new cluster, because the old one may be broken. Only if the block succeeds
+    does the old cluster move to `keep_as`, and the new one take its place.
+    """
     if config.database.dsn:
         yield config.database.dsn
         return
@@ -180,14 +185,14 @@ def _database_to_fill(config: ServerConfig, *, keep_as: Path) -> Iterator[str]:
 
 def _check_replaceable(facts: dumps.Facts, *, replace: bool) -> None:
     _check_stopped(facts, then="restore the backup")
-    # `relations` is nonzero if the database has any tables.
-    if facts.relations and not facts.is_ours:
+    has_tables = bool(facts.relations)
+    if has_tables and not facts.is_ours:
         raise refuse(
             Reason.CONFLICT,
             "the database holds another application's tables, which are never replaced: give better-compute a "
             "database of its own",
         )
-    if facts.relations and not replace:
+    if has_tables and not replace:
         raise would_replace("the database holds an installation")
 
 
@@ -197,7 +202,7 @@ async def mark_restored(dsn: str) -> Mapping[str, int]:
     if not facts.is_ours:
         raise refuse(Reason.CONFLICT, "the database contains no installation: restore it first")
     _check_stopped(facts, then="run this again")
-    return await _finish(dsn, facts)
+    return await _finish_restore(dsn, facts)
 
 
 def small_parts(config: ServerConfig, *, config_path: Path | None, read: _Read | None = None) -> dict[str, bytes]:
@@ -246,7 +251,7 @@ def _check_stopped(facts: dumps.Facts, *, then: str) -> None:
         )
 
 
-async def _finish(dsn: str, facts: dumps.Facts) -> Mapping[str, int]:
+async def _finish_restore(dsn: str, facts: dumps.Facts) -> Mapping[str, int]:
     """Finish the restore of the database, and count by kind the operations that wait for an operator."""
     await dumps.finish_restore(dsn, restored=facts.server)
     connection = await DedicatedConnection.open(dsn, application_name=dumps.APPLICATION)

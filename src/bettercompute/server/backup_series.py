@@ -28,16 +28,16 @@ class _Summary:
     lost: frozenset[str]
     """The names of the key files that were needed, but missing or damaged when the backup was made."""
 
-    def is_of_database(self, other: _Summary) -> bool:
+    def has_same_database(self, other: _Summary) -> bool:
         """Return whether both have saved the same installation's database."""
         if self.created_at and other.created_at:
             return self.created_at == other.created_at
         # A backup lacks `created_at`, so compare the keys. Shared keys are not enough, because a database may
         # have been recreated with the old keys. So the database must also be older than both backups.
         created_at = self.created_at or other.created_at
-        existed = created_at is None or created_at.replace(microsecond=0) <= min(self.made_at, other.made_at)
+        predates_both = created_at is None or created_at.replace(microsecond=0) <= min(self.made_at, other.made_at)
         may_share_keys = not self.keys or not other.keys or not self.keys.isdisjoint(other.keys)
-        return existed and may_share_keys
+        return predates_both and may_share_keys
 
 
 def next_file(folder: Path, *, now_ms: int) -> Path:
@@ -52,8 +52,9 @@ def prune(newest: Path, *, keep: int) -> list[Path]:
     `newest` stays whatever its name, because the clock may have been set back. Other files stay too.
     """
     newest_summary = _read_summary(newest)
-    kept, removed = [newest_summary], []
-    for path, summary in _others(newest).items():
+    kept = [newest_summary]
+    removed = []
+    for path, summary in _other_backups(newest).items():
         if _replaces(newest_summary, summary) and sum(_replaces(newer, summary) for newer in kept) >= keep:
             path.unlink(missing_ok=True)
             removed.append(path)
@@ -65,20 +66,24 @@ def prune(newest: Path, *, keep: int) -> list[Path]:
 def list_other_database_backups(newest: Path) -> list[Path]:
     """Return the backups beside `newest` that have another database, the newest first."""
     own = _read_summary(newest)
-    return [path for path, summary in _others(newest).items() if own and summary and not own.is_of_database(summary)]
+    return [
+        path
+        for path, summary in _other_backups(newest).items()
+        if own and summary and not own.has_same_database(summary)
+    ]
 
 
 def _replaces(newer: _Summary | None, older: _Summary | None) -> bool:
-    """Return whether `newer` has the same database as `older`, and lacks no key that `older` has.
+    """Return whether `newer` has the same database as `older`, and has lost no key that `older` still has.
 
     None stands for a damaged backup. It can be replaced by another damaged one, or by any backup that lacks no keys.
     """
     if older is None:
         return newer is None or not newer.lost
-    return newer is not None and newer.is_of_database(older) and newer.lost <= older.lost
+    return newer is not None and newer.has_same_database(older) and newer.lost <= older.lost
 
 
-def _others(newest: Path) -> dict[Path, _Summary | None]:
+def _other_backups(newest: Path) -> dict[Path, _Summary | None]:
     """Return the other backups in the folder, the latest name first. None: that backup is damaged."""
     found = {}
     for path in sorted(newest.parent.iterdir(), reverse=True):

@@ -31,7 +31,7 @@ from bettercompute.protocol.versions import PROTOCOL_VERSION
 from bettercompute.protocol.websocket import SESSION_PATH
 from bettercompute.services.oidc.urls import is_safe_url
 from bettercompute.services.secrets.references import parse_reference
-from bettercompute.store import dsn as address
+from bettercompute.store import dsn as dsn_syntax
 from bettercompute.text import files, quantities, spelling
 from bettercompute.text.redaction import redacted
 from bettercompute.vms.images import images
@@ -45,19 +45,20 @@ Port = Annotated[int, Field(ge=0, le=PORT_MAX)]
 
 
 _BOOL: TypeAdapter[bool] = TypeAdapter(bool)
-# `https://HOST[:PORT]` without a path. Group 2 is the port with its colon.
-_ORIGIN = re.compile(r"https://([a-z0-9.-]+|\[[0-9a-f:.]+\])(:[0-9]{1,5})?", re.ASCII | re.IGNORECASE)
+# `https://HOST[:PORT]` without a path.
+_ORIGIN = re.compile(r"https://([a-z0-9.-]+|\[[0-9a-f:.]+\])(:(?P<port>[0-9]{1,5}))?", re.ASCII | re.IGNORECASE)
 # An HTTP or HTTPS URL without a user name or password.
 _PUBLIC_PAGE = re.compile(r"https?://[^\s/?#@]+([/?#]\S*)?", re.IGNORECASE)
 
 
 def _dsn(dsn: str) -> str:
-    return address.check(dsn) if dsn.strip() else ""
+    return dsn_syntax.check(dsn) if dsn.strip() else ""
 
 
 def _internal_url(url: str) -> str:
-    found = _ORIGIN.fullmatch(url)
-    if url and not (found and found[2] and int(found[2][1:]) <= PORT_MAX):
+    origin = _ORIGIN.fullmatch(url)
+    has_valid_port = origin and origin["port"] and int(origin["port"]) <= PORT_MAX
+    if url and not has_valid_port:
         raise ValueError("write https://HOST:PORT, nothing after it; this gateway listens on that port")
     return url
 
@@ -207,7 +208,8 @@ def _auto_or_count(value: object) -> object:
 
 
 def _expand_home(path: str) -> str:
-    # The first release took `~` as a folder's name. Keys and data that it stored there must still be found.
+    # The first release did not expand `~`, so it may have stored keys and data in a folder that is literally named `~`.
+    # If such a path exists, keep using it.
     if not path.startswith("~") or os.path.lexists(path):
         return path
     try:
@@ -217,6 +219,7 @@ def _expand_home(path: str) -> str:
 
 
 def _machine_path(path: str) -> str:
+    """Check a path on the machines that the install script sets up, not on this server."""
     if path and not (path.startswith("/") and path.isprintable()):
         raise ValueError("write the file's absolute path on the machine")
     return path

@@ -74,7 +74,7 @@ def check_keys(config: ServerConfig, *, roles: frozenset[ServerRole], world: Wor
             worker_signing(folder, world=world)
         except Refused:
             # An unusable worker key matters only if the installation signs commands.
-            if asyncio.run(_signs(config)):
+            if asyncio.run(_installation_signs(config)):
                 raise
 
 
@@ -94,7 +94,7 @@ class _DryRunFolder(KeyFolder):
         return self._written.get(file_name) or super()._read(file_name)
 
 
-async def _signs(config: ServerConfig) -> bool:
+async def _installation_signs(config: ServerConfig) -> bool:
     """Return whether the installation signs commands. Without its database, assume the default: it does."""
     dsn = config.database.dsn or embedded.find_running(config.state_path / "postgres")
     if config.pki.command_signing != "auto" or not dsn:

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 __all__: list[str] = []
 
 _POLL_S: Final = 0.5
+_PAUSE_AFTER_ERROR_S: Final = 10
 _RETRY_S_MAX: Final = 300
 # A series that has run for this long resets the retry delay.
 _STEADY_S: Final = 600
@@ -50,6 +51,7 @@ class Archiver:
         self._settings: Settings | None = None
         self._writer: SeriesWriter | None = None
         self._role_files: list[str] = []
+        """The worker's and gateway's key files at the start. The backup reports one that vanishes later as lost."""
 
     def start(self) -> None:
         """Start the thread that runs the backup whenever it is turned on, if the database is the embedded one."""
@@ -71,7 +73,7 @@ class Archiver:
                     self._run_with_lock(current)
             except Exception:  # noqa: BLE001 - it is logged, and the thread must go on
                 _log.exception("the continuous backup cannot start")
-                self._stopping.wait(_LAST_UPLOAD_S)
+                self._stopping.wait(_PAUSE_AFTER_ERROR_S)
 
     def _run_with_lock(self, current: Settings) -> None:
         """Write under a lock. Of several processes that share the database, another takes over when this one ends."""
@@ -112,6 +114,7 @@ class Archiver:
         return True
 
     async def _write(self, stopping: asyncio.Event) -> None:
+        """Write one series after another until `stopping` is set, with a growing pause after each that fails."""
         from bettercompute.server.continuous.writer import SeriesWriter  # most processes never need it
 
         pause_s = 0
@@ -123,7 +126,7 @@ class Archiver:
             began_s = time.monotonic()
             try:
                 await writer.run(may_follow=may_follow)
-                pause_s = 0
+                pause_s = 0  # it has ended without a failure, after a stop or a take-over, so the backoff starts over
             except* (BetterComputeError, OSError) as errors:
                 writer.report(problem=str(errors.exceptions[0]))
             # If the writer discarded unsent WAL to save the disk, continuing from that WAL would fill the disk again.

@@ -127,7 +127,7 @@ class Head:
             return set()
         base, *tails = self.follows
         base_series_chunks = chunks.get(base.series, ())
-        if base not in self.newest and base not in base_series_chunks:  # the base backup has expired
+        if base not in self.newest and base not in base_series_chunks:  # the inherited base backup has expired
             return set()
         # The parts of the base backup, and of each series since then its keys and its log.
         found = {chunk for chunk in base_series_chunks if chunk.kind is ChunkKind.PART and chunk.start == base.start}
@@ -192,13 +192,14 @@ class RestorePlan:
     def gaps(self) -> list[Fault]:
         """Return a fault for each chunk that the restore needs and the plan lacks."""
         faults = []
-        series, position = self.base.series, self.base.start
         part_count = self.base.number
-        if lacking := set(range(part_count)) - {part.number for part in self.parts}:
-            name = f"{series}/part-{self.base.start:016X}-*-{min(lacking):08}-*"
+        if missing_parts := set(range(part_count)) - {part.number for part in self.parts}:
+            name = f"{self.base.series}/part-{self.base.start:016X}-*-{min(missing_parts):08}-*"
             faults.append(Fault(sentence=f"{name}, a part of a base backup, is missing"))
         elif len(self.parts) > part_count:  # two copies of a running server have both completed it
             faults.append(Fault(sentence=f"{self.base.name} has two versions of a part"))
+        # Each chunk of the log must begin where the previous one ends.
+        series, position = self.base.series, self.base.start
         for chunk in self.log:
             if chunk.start > position:
                 sentence = f"the log from {position:016X} to {chunk.start:016X} is missing in {series}"
@@ -222,6 +223,7 @@ class RestorePlan:
 
     def time_before(self, position: int) -> int:
         """Return the latest time whose restore needs no log from this position on. 0: there is none."""
+        # A restore cannot stop before its base backup was complete. A chunk has only the commits before its `at_ms`.
         usable = (chunk for chunk in self.log if chunk.end <= position and chunk.at_ms > self.base.at_ms)
         return max((chunk.at_ms - 1 for chunk in usable), default=0)
 
@@ -266,8 +268,9 @@ class Series:
 
         def backwards(chunk: Chunk) -> tuple[int, bool, int]:
             """Sort the last chunk first. Of two with the same end, prefer the one that the head names."""
-            return -chunk.end, chunk not in newest, _lateness(chunk)
+            return -chunk.end, chunk not in newest, _rolled_back_last(chunk)
 
+        # Walk back from the end, and skip each chunk that overlaps the one that was just taken.
         position = self.end
         log = []
         for chunk in sorted(self.of(ChunkKind.LOG), key=backwards):
@@ -320,13 +323,15 @@ def _describe_missing_keys(log: Chunk) -> str:
     return f"{log.series}/keys-*-{log.number:08}-*, which holds the keys, is missing"
 
 
-def _lateness(chunk: Chunk) -> int:
-    """Order two chunks with one end, so that a rolled-back process's comes last.
+def _rolled_back_last(chunk: Chunk) -> int:
+    """Return a sort key for two chunks with the same end, which puts the one from a rolled-back server last.
 
-    The rolled-back process wrote its chunk later, so the later time sorts last. A chunk that ends on a WAL segment
-    boundary is the exception: it repeats the previous chunk's time, which for that process is the time of the snapshot.
+    A server that is rolled back to a snapshot with its memory uploads that stretch of the log again, with a later time.
+    A chunk that ends on a WAL segment boundary is the exception, because it repeats the previous chunk's time. For the
+    rolled-back server that is a time from before the snapshot, so there the earlier time sorts last.
     """
-    return chunk.at_ms if chunk.end % SEGMENT_BYTES else -chunk.at_ms
+    ends_on_segment_boundary = chunk.end % SEGMENT_BYTES == 0
+    return -chunk.at_ms if ends_on_segment_boundary else chunk.at_ms
 
 
 def origin_name(series: str) -> str:

@@ -82,7 +82,7 @@ def enable(
     elif not chosen.recovery_key:
         fix = "give --recovery-key age1..., from `age-keygen -o recovery.key`"
         raise refuse(Reason.BAD_REQUEST, f"a backup in a bucket is always encrypted: {fix}")
-    asyncio.run(_try_out(target, folder=f"{server}/"))
+    asyncio.run(_check_write_and_read(target, folder=f"{server}/"))
     reader = DamageDetectingTarget(target, note=note)
     _refuse_foreign_target(config, reader)
     if not days_given and (recorded := asyncio.run(recorded_settings.read(reader, server))):
@@ -90,7 +90,7 @@ def enable(
         _check_file_count(chosen)
     with _as_service_user(config.state_path):
         asyncio.run(_mark_former_target(config, chosen, note=note))
-        # Last, because the former target may be this one under another address.
+        # Write this record after that mark. If the former target is this one under another address, it undoes the mark.
         asyncio.run(recorded_settings.write(target, server, chosen))
     settings.write(config, chosen)
     # `saved_ms` stays 0 until the first base backup is in the target.
@@ -105,7 +105,10 @@ def _check_file_count(chosen: Settings) -> None:
 
 
 async def _mark_former_target(config: ServerConfig, chosen: Settings, *, note: Callable[[str], None]) -> None:
-    """Mark the former target as outdated. An old image of this server would keep using it, and has no other hint."""
+    """Record in the former target that the backup has left it.
+
+    An old disk image of this server would write there again, and only this record tells it that the target is outdated.
+    """
     try:
         if (before := settings.read(config)) and before.target != chosen.target:
             former = open_target(before.target, region=before.region, login=before.login)
@@ -145,21 +148,23 @@ def take_over(config: ServerConfig, *, confirm: Callable[[str], None], note: Cal
 
 
 def _own_series(config: ServerConfig, dsn: str) -> Series:
+    """Return the still empty series that this database would begin now, to compare with those in a target."""
     asyncio.run(migrations.require_current(dsn))
     return asyncio.run(lineage.read_next_series(dsn, server=settings.server_name(config)))
 
 
 def _refuse_foreign_target(config: ServerConfig, target: Target) -> None:
     """Refuse a target with another installation's backup, which may be about to be restored onto this one."""
-    # `end` is the WAL position up to which a series is saved, or 0 if nothing is.
-    saved = [series for series in asyncio.run(HeadReader().read(target)) if series.end]
+    all_series = asyncio.run(HeadReader().read(target))
+    saved = [series for series in all_series if series.end]  # `end` is 0 if a series has saved no WAL
     if not saved or any(series.server == settings.server_name(config) for series in saved):
         return
     if embedded.exists(config.state_path / "postgres"):
         with postgres.database(config, make=False) as dsn:
             own = _own_series(config, dsn)
         assert own.origin is not None
-        # `origin.contains` names the earlier series whose data this database has.
+        # A restored server has a new name. Accept the target if it has this installation's id, or a series whose data
+        # this database contains.
         if any(other.installation == own.installation or other.name in own.origin.contains for other in saved):
             return
     problem = f"the target holds the backup of another installation, which server {saved[0].server} has written"
@@ -242,7 +247,7 @@ def _check_service_may_write(folder: Path, *, server: str, state: Path) -> None:
             raise refuse(Reason.CONFLICT, f"`serve` runs as {name}, who may not write to {path}: {fix}")
 
 
-async def _try_out(target: Target, *, folder: str) -> None:
+async def _check_write_and_read(target: Target, *, folder: str) -> None:
     name, content = f"{folder}trial-{secrets.token_hex(4)}.txt", b"trial"
     await target.write(name, content)
     works = await target.read(name, bytes_max=100) == content and name in await target.names(folder)

@@ -53,6 +53,7 @@ class HeadWriter:
         self._confirmed_number = 0
         """The number of the file that holds `confirmed`. 0: no head has been written yet."""
         self._writes_left = 0
+        """How often the current file name may still be written. At 0, the next write takes a new number."""
         self._failed_checks = 0
 
     async def write(self, target: Target, head: Head) -> None:
@@ -62,22 +63,23 @@ class HeadWriter:
             self._number, self._writes_left = self._number + 1, WRITES_MAX
         # If this write fails, the next one uses a new file name: the old file may have too many versions, or the failed
         # write may still arrive.
-        writes_left, self._writes_left = self._writes_left, 0
+        writes_left_after_success = self._writes_left - 1
+        self._writes_left = 0
         await target.write(catalog.head_name(self._series, self._number), _head_bytes(head))
         has_new_name = self._confirmed_number not in (0, self._number)
         self.confirmed, self._confirmed_number = head, self._number
-        self._writes_left = writes_left - 1
+        self._writes_left = writes_left_after_success
         if has_new_name:
             with contextlib.suppress(BetterComputeError, OSError):  # retried when the number next changes
                 await self._delete_earlier(target)
 
     async def check(self, target: Target, head: Head | None = None) -> None:
-        """Raise `ConcurrentWriterError` if another process has written a head. Retry after any other failure."""
+        """Raise `ConcurrentWriterError` if another process has written a head. After other errors, call it again."""
         try:
             await self._check_alone(target, head)
         except (BetterComputeError, OSError) as error:
             self._failed_checks += 1
-            # A target that cannot be read at all still gets a backup.
+            # Skip the check if the target refuses reads, or they keep failing: an unchecked backup is better than none.
             if not isinstance(error, Refused) and self._failed_checks <= _FAILED_CHECKS_MAX:
                 raise
         else:
@@ -89,7 +91,8 @@ class HeadWriter:
         `check` is not enough: a process that was rolled back in the middle of a write overwrites the old file name, and
         from then on reads only its own head there.
         """
-        own_head, origin = catalog.head_name(self._series, self._number), catalog.origin_name(self._series)
+        own_head = catalog.head_name(self._series, self._number)
+        origin = catalog.origin_name(self._series)
         files = [file for series in all_series if series.name == self._series for file in series.files]
         if any(file > own_head for file in files if file != origin):  # the paths of heads sort by their number
             raise ConcurrentWriterError
@@ -181,20 +184,25 @@ class HeadReader:
         return self._origins.get(file)
 
     async def _head(self, target: Target, file: str, is_thorough: bool) -> Head | None:
-        known, changed_s = self._heads.pop(file, (None, 0.0))
-        is_quiet = known is not None and not is_thorough and time.monotonic() - changed_s > _QUIET_S
-        head = known if is_quiet else parse_head(await target.read(file, bytes_max=FILE_BYTES_MAX))
+        """Return a head, from the cache if it has not changed for `_QUIET_S`. None: it is missing or damaged."""
+        cached, changed_s = self._heads.pop(file, (None, 0.0))
+        uses_cache = cached is not None and not is_thorough and time.monotonic() - changed_s > _QUIET_S
+        head = cached if uses_cache else parse_head(await target.read(file, bytes_max=FILE_BYTES_MAX))
         if head is not None:
-            self._heads[file] = (head, changed_s if head == known else time.monotonic())
+            self._heads[file] = (head, changed_s if head == cached else time.monotonic())
         return head
 
 
 async def write_empty_last_head(target: Target, series: Series) -> Series:
-    """Give an expired series an empty last head. Return it with that file."""
+    """Give an expired series an empty head that outranks its others, so that its chunks can be deleted.
+
+    Return the series with that file among its `files`.
+    """
     if not (series.head and series.end):
         return series
     name = catalog.head_name(series.name, _LAST_NUMBER)
-    await target.delete(name)  # where deleting is forbidden, the series stays as it is
+    # Try a deletion first. On a target that forbids deleting, this raises, and the series stays restorable.
+    await target.delete(name)
     await target.write(name, _head_bytes(Head()))
     return replace(series, files=sorted([*series.files, name]))
 
@@ -231,10 +239,10 @@ def parse_origin(content: bytes | None) -> Origin | None:
             contains={name: int(position) for name, position in fields["contains"].items()},
             abandons={name: int(position) for name, position in fields["abandons"].items()},
         )
-        is_valid = (origin.installation + origin.signer + origin.recovery_key).isalnum()
+        has_plain_ids = (origin.installation + origin.signer + origin.recovery_key).isalnum()
     except ValueError, TypeError, KeyError, AttributeError, OverflowError:
         return None
-    return origin if is_valid and 0 <= origin.began_ms < _TIME_MS_MAX else None
+    return origin if has_plain_ids and 0 <= origin.began_ms < _TIME_MS_MAX else None
 
 
 def _fields(content: bytes | None) -> dict[str, Any]:

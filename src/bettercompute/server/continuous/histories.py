@@ -37,7 +37,7 @@ class History:
     def of(cls, tip: Series, all_series: Sequence[Series], *, is_abandoned: bool = False) -> History:
         """Return the history that leads to `tip`."""
         by_name = {series.name: series for series in all_series if has_data(series)} | {tip.name: tip}
-        ends = {**(tip.origin or Origin()).contains, tip.name: tip.end}
+        ends = {**(tip.origin or Origin()).contains, tip.name: tip.end}  # the oldest series first
         return cls(series=[by_name[name] for name in ends if name in by_name], ends=ends, is_abandoned=is_abandoned)
 
     @property
@@ -60,10 +60,11 @@ class History:
         return [chunk for chunk in chunks if chunk.series == series.name and chunk.end <= self.ends[series.name]]
 
     def spans(self) -> list[tuple[int, int]]:
-        """Return the first and the last time of each unbroken part."""
+        """Return the first and the last time of each unbroken period that can be restored."""
         spans: list[tuple[int, int]] = []
         for series in self.series:
             log = self.own(series, series.log)
+            # A series can be restored from the end of its first base backup on, if this history reaches that far.
             if log and series.bases and series.bases[0].end <= log[-1].end:
                 first_base = series.bases[0]
                 to_ms = log[-1].at_ms - 1  # a chunk has only the commits before its time
@@ -79,9 +80,8 @@ class History:
         other_ends = [other.ends for other in histories if other.tip is not self.tip]
         # A chunk that ends on a WAL segment boundary repeats the time of the previous chunk, which may be shared. So
         # take only the first chunk with each time.
-        timed_chunks = (
-            next(chunks) for at_ms, chunks in itertools.groupby(self.log, key=lambda chunk: chunk.at_ms) if at_ms
-        )
+        by_time = itertools.groupby(self.log, key=lambda chunk: chunk.at_ms)
+        timed_chunks = (next(chunks) for at_ms, chunks in by_time if at_ms)  # 0: there was no time to repeat yet
         unshared = [
             chunk for chunk in timed_chunks if all(ends.get(chunk.series, 0) < chunk.end for ends in other_ends)
         ]

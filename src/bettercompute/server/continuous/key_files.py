@@ -79,7 +79,7 @@ def choose_best_snapshot(before: Files, after: Files, needs: KeyRequirements) ->
 
     chosen, other = (before, after) if misfit(before) < misfit(after) else (after, before)
     for name in sorted(before.keys() - chosen.keys()):
-        if key_validation.is_rotation_only(name):
+        if key_validation.is_rotation_only(name):  # adding it back would revive a finished rotation
             continue
         wider = {**chosen, name: before[name]}
         if misfit(wider) <= misfit(chosen):
@@ -88,7 +88,7 @@ def choose_best_snapshot(before: Files, after: Files, needs: KeyRequirements) ->
 
 
 def replace_faulty_files(files: Files, others: Iterable[Files], needs: KeyRequirements) -> Files:
-    """Return the folder with each faulty file taken from the first snapshot in `others` that fixes it.
+    """Return the folder with each faulty file taken from the first snapshot in `others` (newest first) that fixes it.
 
     The only other change is to restore a root CA's key that vanished at the same time as a faulty file. Such a key was
     lost too, not taken offline on purpose.
@@ -102,7 +102,7 @@ def replace_faulty_files(files: Files, others: Iterable[Files], needs: KeyRequir
         if snapshot is None:
             break
         files, remaining = _fix_from_snapshot(files, snapshot, faults=faults, needs=needs)
-        if remaining != faults:
+        if remaining != faults:  # this snapshot has a file that the later one lacks, so the loss lies between them
             lost_root_keys += key_validation.find_removed_root_keys(snapshot, later_snapshot).items()
         faults, later_snapshot = remaining, snapshot
     for name, data in lost_root_keys:
@@ -138,8 +138,8 @@ def _with_sealing_keys(files: Files, *, of: Files, only: Collection[str] | None 
     the first key encrypts, and any key decrypts.
     """
     own = key_validation.sealing_keys(files)
-    found = key_validation.sealing_keys(of)
-    extra_keys = {key_id: key for key_id, key in found.items() if only is None or not own or key_id in only}
+    offered = key_validation.sealing_keys(of)
+    extra_keys = {key_id: key for key_id, key in offered.items() if only is None or not own or key_id in only}
     lines = [key.line for key in (own | extra_keys).values()]
     adds_no_key = len(lines) == len(own)
     if not lines or (adds_no_key and key_validation.is_loadable(sealing.FILE, files[sealing.FILE])):

@@ -39,7 +39,7 @@ async def connected(dsn: str) -> AsyncIterator[DedicatedConnection]:
 
 
 def build_next_series(lineage: Lineage, *, server: str) -> Series:
-    """Return the series that this database would begin now."""
+    """Return the series that this database would begin now. It has no chunks, and its name has only the server."""
     origin = Origin(installation=lineage.installation, contains=lineage.contains, abandons=lineage.abandons)
     return Series(name=f"{server}/", chunks=(), head=Head(), origin=origin)
 
@@ -95,7 +95,7 @@ def _continues_from(rival: Series, name: str, position: int) -> bool:
 
 async def backfill_after_upgrade(connection: DedicatedConnection, target: Target, own: Sequence[Series]) -> None:
     """After an upgrade from backup format 1 or 2, record whether the database continues this server's last series."""
-    # Only the series of those formats have no installation id.
+    # `own` has this server's series. Only those of the old formats have no installation id.
     saved = [series for series in own if series.end and series.origin and not series.installation]
     if not saved:
         return
@@ -119,11 +119,10 @@ async def record_restore(
 ) -> None:
     """Record that the database has `series` up to `position`, and abandon the installation's other data."""
     contains = {**(series.origin or Origin()).contains, series.name: position}
-    ids_of_server = [
-        other.installation for other in all_series if other.server == history.tip.server and other.installation
-    ]
-    # `tip` is the last series of the restored history. If it has no installation id, use that of its server's others.
-    installation = history.tip.installation or next(iter(ids_of_server), "")
+    # `tip` is the last series of the restored history. One of format 1 or 2, or with a damaged origin, has no
+    # installation id. Then take the id from another series of the same server.
+    of_same_server = [other for other in all_series if other.server == history.tip.server and other.installation]
+    installation = history.tip.installation or (of_same_server[0].installation if of_same_server else "")
     not_contained = [
         other
         for other in all_series

@@ -30,8 +30,8 @@ _READS_AT_ONCE: Final = 8
 async def read_catalog(target: Target, *, server: str = "") -> list[Series]:
     """Return the series of one server or of all, in no meaningful order."""
     # The heads come first, so that the listing has all that they name, even while a server writes.
-    surveyed = await HeadReader().read(target)
-    known = {series.name: series for series in surveyed if server in ("", series.server)}
+    from_heads = await HeadReader().read(target)
+    known = {series.name: series for series in from_heads if server in ("", series.server)}
     chunks = defaultdict(set, {name: set(series.chunks) for name, series in known.items()})
     for name in await target.names(f"{server}/" if server else ""):
         if chunk := Chunk.named(name):
@@ -49,8 +49,9 @@ async def drop_log_added_during_listing(target: Target, all_series: Sequence[Ser
     # `unconfirmed` are the log chunks beyond `end`, the log position that the series' head has recorded.
     if not any(series.unconfirmed for series in all_series):
         return list(all_series)
-    ends = {series.name: series.end for series in await HeadReader().read(target)}
-    later = {chunk for series in all_series if ends.get(series.name, 0) > series.end for chunk in series.unconfirmed}
+    ends_now = {series.name: series.end for series in await HeadReader().read(target)}
+    still_growing = [series for series in all_series if ends_now.get(series.name, 0) > series.end]
+    later = {chunk for series in still_growing for chunk in series.unconfirmed}
     return [replace(series, chunks=[chunk for chunk in series.chunks if chunk not in later]) for series in all_series]
 
 
@@ -59,8 +60,9 @@ def _is_left_over(series: Series, all_series: Sequence[Series]) -> bool:
     # `files` are the paths of its heads and its origin, and `bases` are its base backups.
     if series.files or series.bases:
         return False
-    starts = [base.start for other in all_series if other.server == series.server for base in other.bases]
-    return bool(starts) and all(chunk.end <= min(starts) for chunk in series.chunks)
+    # No restore needs log that ends before the oldest base backup of its server begins.
+    base_starts = [base.start for other in all_series if other.server == series.server for base in other.bases]
+    return bool(base_starts) and all(chunk.end <= min(base_starts) for chunk in series.chunks)
 
 
 def _with_inferred_origins(all_series: Sequence[Series]) -> list[Series]:
@@ -139,7 +141,7 @@ def describe_missing_head(series: Series) -> str:
 async def find_file_faults(
     target: Target, all_series: Sequence[Series], *, reads_all: bool, note: Callable[[str], None] = lambda _: None
 ) -> list[str]:
-    """Return a message for each missing file, and each damaged one. Without `reads_all`, read only the newest."""
+    """Return a message for each missing or damaged file. Without `reads_all`, read only the chunks that heads name."""
     count = itertools.count(1)
     progress = Progress(note)
     bad: dict[Chunk, str] = {}

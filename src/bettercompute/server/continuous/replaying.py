@@ -96,7 +96,8 @@ def download(job: Job, choice: RestoreSelection, scratch: Path, *, cache_folder:
     """Unpack the first intact plan into `scratch`, and return it. The downloads are cached in `cache_folder`."""
     faults: list[Fault] = []
     for plan in choice.plans:
-        fault = next(iter(plan.gaps()), None) or asyncio.run(_download(job, plan, scratch, cache_folder))
+        gaps = plan.gaps()  # the chunks that the listing already shows to be missing
+        fault = gaps[0] if gaps else asyncio.run(_download(job, plan, scratch, cache_folder))
         if fault is None:
             older = [f"{skipped.sentence}: an older base backup is used, and nothing is lost" for skipped in faults]
             for warning in (*older, *choice.warnings):
@@ -122,12 +123,14 @@ def prepare_matching_keys(job: Job, choice: RestoreSelection, plan: RestorePlan,
         previous = next(fallbacks, None)
         if previous:
             chosen = key_files.choose_best_snapshot(previous, keys.folder, needs)
-            # Either snapshot may have lost, so both become fallbacks, ahead of the older ones.
+            # The snapshot that was not chosen may still fix a file, so both become fallbacks, ahead of the older ones.
             fallbacks = itertools.chain([previous, keys.folder], fallbacks)
     faulty = key_validation.find_faulty_files(chosen, needs)
     files = key_files.replace_faulty_files(chosen, fallbacks, needs)
     still_faulty = key_validation.find_faulty_files(files, needs)
-    if recovered := ", ".join(sorted((faulty - still_faulty) | (files.keys() - chosen.keys()))):
+    fixed = faulty - still_faulty
+    added = files.keys() - chosen.keys()
+    if recovered := ", ".join(sorted(fixed | added)):
         job.note(f"warning: the server had lost {recovered}, and an earlier copy is used")
     (scratch / KEYS).write_bytes(keys.with_folder(files).packed(now_ms=planned_keys.at_ms))
     names = ", ".join(sorted(still_faulty))
@@ -163,7 +166,10 @@ def _earlier_key_snapshots(job: Job, choice: RestoreSelection, plan: RestorePlan
 
 
 def _saved_keys(job: Job, chunk: Chunk, scratch: Path) -> KeyFiles | None:
-    """Return the key files in a chunk. None: the chunk is damaged, or has another signer or recovery key."""
+    """Return the key files in a chunk. None: the chunk is damaged, or has another signer or recovery key.
+
+    This overwrites `scratch / KEYS`, which `prepare_matching_keys` writes again at its end.
+    """
     stored = asyncio.run(job.target.read(chunk.name, bytes_max=FILE_BYTES_MAX))
     with contextlib.suppress(Refused):
         if stored and catalog.digest_of(stored) == chunk.digest:
@@ -200,13 +206,13 @@ def _suggest_alternative(intact_ms: int) -> str:
 
 
 async def _download(job: Job, plan: RestorePlan, scratch: Path, cache_folder: Path | None) -> Fault | None:
+    """Unpack a plan's chunks into `scratch`. Return the first fault, or None if all are intact."""
+    source = _Cache(job.target, cache_folder) if cache_folder else job.target
     chunks = plan.chunks
     progress = Progress(job.note)
     count = size_bytes = 0
     with (scratch / embedded_replay.BASE).open("wb") as base:
-        async with contextlib.aclosing(
-            fetch(_Cache(job.target, cache_folder) if cache_folder else job.target, chunks)
-        ) as fetched:
+        async with contextlib.aclosing(fetch(source, chunks)) as fetched:
             async for chunk, stored, fault_state in fetched:
                 if fault_state:
                     return plan.fault(chunk, fault_state)
@@ -217,7 +223,8 @@ async def _download(job: Job, plan: RestorePlan, scratch: Path, cache_folder: Pa
                     base.write(data)
                 else:
                     (scratch / KEYS).write_bytes(data)
-                count, size_bytes = count + 1, size_bytes + len(stored)
+                count += 1
+                size_bytes += len(stored)
                 progress.say(f"downloaded {count:,} of {len(chunks):,} files, {size_bytes / 1e6:,.0f} MB")
     return None
 

@@ -75,14 +75,15 @@ class _Crossing:
 def select_restore(all_series: Sequence[Series], options: RestoreOptions) -> RestoreSelection:
     """Return how to restore, or refuse with the option that is needed."""
     histories = _matching_histories(all_series, options)
+    # If the options match only abandoned histories, as after `--history ID`, those count as live.
     live = [history for history in histories if not history.is_abandoned] or histories
     if options.until_ms is None:
         choice = _select_end(_only_history(live), all_series)
     else:
-        choice = _select_time(
-            _history_covering(options.until_ms, live, histories), options.until_ms, options.occurrence
-        )
-        if choice.history.is_abandoned and not live[0].is_abandoned:
+        history = _history_covering(options.until_ms, live, histories)
+        choice = _select_time(history, options.until_ms, options.occurrence)
+        passes_over_live_history = history.is_abandoned and not live[0].is_abandoned
+        if passes_over_live_history:
             choice = _accept_abandoned(live, choice, options.until_ms)
     if options.signer is not None:
         _check_signer(choice.series, all_series, options.signer.hex())
@@ -199,7 +200,11 @@ def _crossings(history: History, until_ms: int) -> list[_Crossing]:
 
 
 def _repeats(crossing: _Crossing, earlier: _Crossing) -> bool:
-    """Return whether a crossing is a duplicate: after the target has moved, a series saves the same log again."""
+    """Return whether a crossing is a duplicate of one in an earlier series.
+
+    After the target has moved, a series may continue an earlier one from before that one's end, and so save the same
+    log again. It is a duplicate if the point from which it continues lies within the stretch of the crossing.
+    """
     # `follows` is the inherited base backup, and then the last chunk of each series since.
     tails = crossing.series.head.follows[1:] if crossing.series.head else ()
     return any(
@@ -214,7 +219,7 @@ def _crossings_in(series: Series, until_ms: int) -> Iterator[_Crossing]:
     search therefore begins one chunk earlier. With chunks at 10:00, 10:01 and 10:02 and a wanted time of 10:01:30, the
     third is the crossing, and the search begins where the first ends.
     """
-    recent_ends = [0]  # of the last two chunks that were not after `until_ms`
+    recent_ends = [0]  # of the last two chunks that were not after `until_ms`; 0 stands for the start of the log
     previous_ms = until_ms  # so that the first chunk can be a crossing
     # A chunk that ends on a WAL segment boundary repeats the previous chunk's time, or has none. Skip such chunks.
     timed_log = [chunk for chunk in series.log if chunk.at_ms]
@@ -224,13 +229,15 @@ def _crossings_in(series: Series, until_ms: int) -> Iterator[_Crossing]:
             recent_ends = [*recent_ends[-1:], chunk.end]
         elif previous_ms <= until_ms:
             start = recent_ends[0]
-            bases = [base for base in series.bases if _precedes(base, chunk, start=start, until_ms=until_ms)]
+            bases = [
+                base for base in series.bases if _is_base_early_enough(base, chunk, start=start, until_ms=until_ms)
+            ]
             yield _Crossing(series=series, chunk=chunk, from_ms=previous_ms, stops_after=start, bases=bases)
-            recent_ends = []
+            recent_ends = []  # if the clock goes back and passes the time again, that search begins after this crossing
         previous_ms = at_ms
 
 
-def _precedes(base: Chunk, chunk: Chunk, *, start: int, until_ms: int) -> bool:
+def _is_base_early_enough(base: Chunk, chunk: Chunk, *, start: int, until_ms: int) -> bool:
     """Return whether a base backup is early enough for the crossing `chunk`, whose search begins at `start`."""
     ends_before_search = base.end <= start
     was_complete_in_time = base.end <= chunk.end and base.at_ms <= until_ms

@@ -70,11 +70,10 @@ def restore(config: ServerConfig, job: Job, *, failed_ms: int | None, replace: b
         raise backup.would_replace("the database holds an installation")
     all_series = replaying.catalog_of(job.target)
     choice = select_restore(all_series, job.options)
-    saved_ms = choice.plans[0].log[-1].at_ms - 1
-    if failed_ms is not None and not saved_ms <= failed_ms <= now_ms:
-        fix = f"give a time between the server's last upload, {time_text(saved_ms)}, and now"
-        raise refuse(Reason.BAD_REQUEST, f"--failed-at {time_text(failed_ms)} cannot be right: {fix}")
-    lost_until_ms = None if failed_ms is None else _end_of_lost_changes(job, choice, all_series, failed_ms, now_ms)
+    lost_until_ms = None
+    if failed_ms is not None:
+        _check_failure_time(choice, failed_ms=failed_ms, now_ms=now_ms)
+        lost_until_ms = _end_of_lost_changes(job, choice, all_series, failed_ms, now_ms)
     recorded = asyncio.run(recorded_settings.read_and_warn(job.target, choice.history.tip.server, note=job.note))
     durable_files.make_folders(LocalFiles(), data_dir)
     # Keep the previous database, because it may have changes that never reached the target.
@@ -122,6 +121,13 @@ def restore(config: ServerConfig, job: Job, *, failed_ms: int | None, replace: b
     )
 
 
+def _check_failure_time(choice: RestoreSelection, *, failed_ms: int, now_ms: int) -> None:
+    last_upload_ms = choice.plans[0].log[-1].at_ms - 1
+    if not last_upload_ms <= failed_ms <= now_ms:
+        fix = f"give a time between the server's last upload, {time_text(last_upload_ms)}, and now"
+        raise refuse(Reason.BAD_REQUEST, f"--failed-at {time_text(failed_ms)} cannot be right: {fix}")
+
+
 def _drop_outdated_settings(config: ServerConfig, recorded: RecordedSettings, *, note: Callable[[str], None]) -> None:
     """Turn the continuous backup off if the local settings conflict with the settings recorded in the target.
 
@@ -150,7 +156,7 @@ def _check_not_within_upgrade(saved: backup_file.Backup, choice: RestoreSelectio
 def _end_of_lost_changes(
     job: Job, choice: RestoreSelection, all_series: Sequence[Series], failed_ms: int, now_ms: int
 ) -> int:
-    """Return until when changes count as lost: `failed_ms`, or with a warning a later upload of another history."""
+    """Return until when changes count as lost: `failed_ms`, unless another history has a later upload."""
     other_ms = min(_last_upload_of_other_histories(choice, all_series), now_ms)
     if other_ms <= failed_ms:
         return failed_ms
@@ -207,13 +213,14 @@ def verify(job: Job) -> VerificationResult:
     all_series = replaying.catalog_of(job.target)
     choice = select_restore(all_series, job.options)
     replayed_to = None
+    # This call is made only for its warning.
     asyncio.run(recorded_settings.read_and_warn(job.target, choice.history.tip.server, note=job.note))
     checked_series = (
         choice.history.series if job.options.history else [candidate for candidate in all_series if has_data(candidate)]
     )
     faults = asyncio.run(find_file_faults(job.target, checked_series, reads_all=True, note=job.note))
-    # `identities` are the private keys that decrypt the backup.
-    if job.identities or not choice.plans[0].base.is_encrypted:
+    can_read_chunks = job.identities or not choice.plans[0].base.is_encrypted  # an identity is a private recovery key
+    if can_read_chunks:
         with tempfile.TemporaryDirectory(prefix="better-compute-verify-") as folder:
             try:
                 plan = replaying.download(job, choice, Path(folder))

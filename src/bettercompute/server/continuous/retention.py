@@ -20,16 +20,19 @@ __all__: list[str] = []
 
 
 def find_oldest_needed_base(history: History, *, before_ms: int, now_ms: int, spare: int) -> Chunk | None:
-    """Return the base backup that a restore to `before_ms` needs, if there is one.
+    """Return the anchor: the base backup that a restore to `before_ms` needs, if there is one.
 
     A clock that is far ahead makes every base backup look old, so the newest `spare` ones are never the result.
     """
     bases = history.bases
+    candidates = bases[: max(0, len(bases) - spare)]
     anchor = None
-    for base in bases[: max(0, len(bases) - spare)]:
+    for base in candidates:
         if base.at_ms <= before_ms:
             anchor = base
-        elif base.at_ms <= now_ms:  # skip a future timestamp, which would block all removal until then
+        elif base.at_ms <= now_ms:
+            # This is the first base backup within the retention. One with a time in the future, from a wrong clock,
+            # does not end the search, or it would block all removal until then.
             break
     return anchor
 
@@ -66,6 +69,7 @@ def expired_series(
     origin = _origin_at(history, anchor)
 
     def has_expired(series: Series) -> bool:
+        # The anchor's series began after every series that its origin covers.
         ends_before_anchor = origin.covers(series.name, series.end)
         return ends_before_anchor or (series.name in known and not has_data(series))
 

@@ -32,7 +32,7 @@ _SERVER: Final = "server"
 _SIGNING_KEY: Final = "signing.key"
 _FAULT: Final = "fault"
 # Keeps `keep_days` and `interval_s` while the backup is off.
-_TIMES: Final = "times"
+_LAST_RETENTION_AND_INTERVAL: Final = "times"
 _DEFAULT_KEEP_DAYS: Final = 7
 _DEFAULT_INTERVAL_S: Final = 10
 
@@ -77,8 +77,9 @@ def last_retention_and_interval(config: ServerConfig) -> tuple[int, int]:
     with contextlib.suppress(Refused):
         if before := read(config):
             return before.keep_days, before.interval_s
-    with contextlib.suppress(ValueError):
-        keep_days, interval_s = map(int, (LocalFiles().read(folder_of(config) / _TIMES) or b"").split())
+    with contextlib.suppress(ValueError):  # the file is missing or damaged
+        content = LocalFiles().read(folder_of(config) / _LAST_RETENTION_AND_INTERVAL) or b""
+        keep_days, interval_s = map(int, content.split())
         return keep_days, interval_s
     return _DEFAULT_KEEP_DAYS, _DEFAULT_INTERVAL_S
 
@@ -90,7 +91,7 @@ def is_on(config: ServerConfig) -> bool:
 
 def write(config: ServerConfig, settings: Settings) -> None:
     """Turn the backup on, or change it. A running server applies the change within a second."""
-    signing_key(config)  # first, or the command and the server might each make one
+    signing_key(config)  # create the key before the server sees the settings, or it might create another
     LocalFiles().remove(folder_of(config) / _STATUS)
     _write(folder_of(config) / _SETTINGS, json.dumps(asdict(settings)))
 
@@ -98,7 +99,8 @@ def write(config: ServerConfig, settings: Settings) -> None:
 def remove(config: ServerConfig) -> None:
     """Turn the backup off."""
     if is_on(config):
-        _write(folder_of(config) / _TIMES, " ".join(map(str, last_retention_and_interval(config))))
+        keep_days, interval_s = last_retention_and_interval(config)
+        _write(folder_of(config) / _LAST_RETENTION_AND_INTERVAL, f"{keep_days} {interval_s}")
     for name in (_SETTINGS, _STATUS):
         LocalFiles().remove(folder_of(config) / name)
 
@@ -106,7 +108,7 @@ def remove(config: ServerConfig) -> None:
 def extend_keep_days(config: ServerConfig, days: int) -> None:
     """Raise the `keep_days` that `last_retention_and_interval` returns while the backup is off."""
     keep_days, interval_s = last_retention_and_interval(config)
-    _write(folder_of(config) / _TIMES, f"{max(keep_days, days)} {interval_s}")
+    _write(folder_of(config) / _LAST_RETENTION_AND_INTERVAL, f"{max(keep_days, days)} {interval_s}")
 
 
 def server_name(config: ServerConfig) -> str:

@@ -102,7 +102,7 @@ class _Folder:
     def _names(self, folder: str) -> list[str]:
         self._require_mounted()
         next(self._root.iterdir(), None)  # raises if the root is missing; a missing subfolder counts as empty
-        walk = os.walk(self._root / folder, onerror=self._refuse_unlisted)
+        walk = os.walk(self._root / folder, onerror=self._on_listing_error)
         return [str(Path(path, name).relative_to(self._root)) for path, _, names in walk for name in names]
 
     def _require_mounted(self) -> None:
@@ -111,10 +111,11 @@ class _Folder:
             problem = "not mounted (if that is intended, run `db continuous enable` again)"
             raise OSError(errno.ENODEV, problem, self._mount_point)
 
-    def _refuse_unlisted(self, error: OSError) -> None:
+    def _on_listing_error(self, error: OSError) -> None:
         """Raise if a backup folder cannot be listed, so it never looks empty. Ignore others, such as `lost+found`."""
         path = Path(error.filename or self._root).relative_to(self._root)
-        if not isinstance(error, FileNotFoundError) and (not path.parts or FOLDER_NAME.fullmatch(path.parts[0])):
+        is_backup_folder = not path.parts or FOLDER_NAME.fullmatch(path.parts[0])  # the root, `heads`, or a server's
+        if is_backup_folder and not isinstance(error, FileNotFoundError):
             raise error
 
     def _read(self, path: Path, bytes_max: int) -> bytes | None:
@@ -214,7 +215,8 @@ def is_bucket(address: str) -> bool:
 def mount_point_of(folder: Path) -> str:
     """Return where a folder's file system is mounted, or "" for the root file system."""
     real = folder.resolve()
-    return next((str(path) for path in (real, *real.parents)[:-1] if os.path.ismount(path)), "")
+    paths_below_root = (real, *real.parents)[:-1]
+    return next((str(path) for path in paths_below_root if os.path.ismount(path)), "")
 
 
 def open_target(address: str, *, region: str = "", login: str = "", mount_point: str = "") -> Target:

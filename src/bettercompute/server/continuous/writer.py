@@ -91,7 +91,9 @@ class SeriesWriter:
         """The time of the last mark that the upload has reached."""
         self._marks = WalMarkQueue(config, series=self._series, dsn=dsn, role_files=role_files)
         self._keys_number = 0
+        """The number of the last `KEYS` chunk, which each chunk of the log names."""
         self._base: Chunk | None = None
+        """The newest complete base backup, which may be inherited."""
         self._inherited_chunks: tuple[Chunk, ...] = ()
         """The base backup of an earlier series, and then the last chunk of the log of each series since."""
         self._upload_lock = asyncio.Lock()
@@ -120,7 +122,7 @@ class SeriesWriter:
 
         With `may_follow`, the series continues the previous series' log if it can, and inherits its base backup.
         """
-        await self._retry_forever(lambda: self._target.names(catalog.HEADS))
+        await self._retry_forever(lambda: self._target.names(catalog.HEADS))  # waits until the target answers
         signer = settings.signer(self._config)
         key_hint = self._settings.recovery_key[-_KEY_HINT_LENGTH:]
         await self._monitor.begin(self._reader, signer=signer, recovery_key=key_hint, now_ms=_now_ms())
@@ -135,7 +137,7 @@ class SeriesWriter:
         try:
             await self._write(previous_head)
         except* ConcurrentWriterError:
-            # Record that this database has the series only up to here.
+            # From the last head that we wrote, the series belongs to the other copy, and this database lacks the rest.
             await self._monitor.record_fork(position=self._head.confirmed.end)
             raise Unavailable(f"another copy of this server has continued {self._series}") from None
 
@@ -218,7 +220,7 @@ class SeriesWriter:
     async def _upload_log(self, receiver: Receiver) -> None:
         """Save all that is committed by now."""
         async with self._upload_lock:
-            base = self._base
+            base = self._base  # read before the mark: a head may name only a base backup whose end its log has reached
             await self._mark(receiver)
             *_, last_chunk = [await self._save_log(receiver, mark) for mark in self._marks.take()]
             if base is not None:
@@ -241,8 +243,9 @@ class SeriesWriter:
             data = receiver.read(self._position, mark.end)
             start, stop = self._position, self._position + len(data)
             at_ms = mark.at_ms if stop == mark.end else self._marked_ms
-            # This chunk ends at a segment boundary. A copy of this server would write a chunk with the same end, and
-            # a restore could mix up the two. So first check that no other process has written this series' head.
+            # A chunk that stops short of the mark ends at a WAL segment boundary, and repeats the previous mark's time.
+            # A copy of this server would write a chunk with the same end, and a restore could mix up the two. So first
+            # check that no other process has written this series' head.
             if stop != mark.end:
                 await self._retry_forever(lambda: self._head.check(self._target))
             chunk = await self._put(ChunkKind.LOG, data, start=start, end=stop, number=self._keys_number, at_ms=at_ms)
@@ -273,7 +276,8 @@ class SeriesWriter:
                     is_intact, weighted_chunks = await self._check_and_prune(reads_contents=reads_contents)
                 except (BetterComputeError, OSError) as error:
                     self.report(upkeep_problem=str(error))
-                    # During an outage, check again soon so that the warning clears with it. Otherwise back off.
+                    # `weighted_chunks` sets the next pause. If uploads fail too, this is an outage: check again soon,
+                    # so that the warning clears with it. Otherwise back off.
                     weighted_chunks = 0 if self._status.problem else 2 * weighted_chunks + 1
                     if reads_contents:
                         awaits_full_check = True
@@ -368,9 +372,8 @@ class SeriesWriter:
             history_faults = await find_file_faults(self._reader, history.series, reads_all=False)
             if history_faults:
                 self.report(fault=history_faults[-1], fault_ms=_now_ms())
-        return True, sum(
-            len(own_series.chunks) + _PART_WEIGHT * len(own_series.of(ChunkKind.PART)) for own_series in own
-        )
+        weighted_chunks = sum(len(saved.chunks) + _PART_WEIGHT * len(saved.of(ChunkKind.PART)) for saved in own)
+        return True, weighted_chunks
 
     async def _prune(self, history: History, own: Sequence[Series]) -> bool:
         """Delete what has expired. Return whether anything was deleted."""
@@ -398,7 +401,8 @@ class SeriesWriter:
         """End the series if too much log waits in the spool folder."""
         while True:
             await asyncio.sleep(1)
-            waiting_bytes = SEGMENT_BYTES * (len(list(self._spool.iterdir())) - 1)
+            full_segments = len(list(self._spool.iterdir())) - 1  # one file is the segment that is being received
+            waiting_bytes = SEGMENT_BYTES * full_segments
             is_disk_low = shutil.disk_usage(self._spool).free < RESERVE_BYTES
             if waiting_bytes > (4 * SEGMENT_BYTES if is_disk_low else SPOOL_BYTES_MAX):
                 self.has_dropped_log = True
