@@ -39,6 +39,7 @@ from bettercompute.store.database import Queries, Transaction
 __all__ = ["Decision", "allow_instances", "allow_payload", "decide", "withdraw_overtaken"]
 
 _REQUESTS_READ_MAX: Final = 1_000
+_SPEC_ROLLOUT_KIND: Final = ""  # a rollout of a spec has no command kind
 # The values that need approval, by unit, such as `host.k8s_join`. Each section holds only that one unit.
 _Values = Mapping[str, messages.HostSection]
 
@@ -62,19 +63,19 @@ async def decide(
     expected_generation: int | None = None,
     dry_run: bool = False,
 ) -> Decision:
-    """Like `specs.set_spec`. No older rollout sets `parts` afterwards, even if nothing changed.
+    """Apply `edit` to a node's spec and publish the result. Request approval for the values that need it.
 
+    `parts` names what the operator has set. No older rollout sets these afterwards, even if the edit changed nothing.
     The caller has checked that `issued_by` may set these values.
     """
     async with context.database.transaction() as transaction:
         if not dry_run:
-            # The empty kind selects the spec rollouts.
-            older = await superseding.lock(transaction, kind="", node_id=node_id)
+            older = await superseding.lock(transaction, kind=_SPEC_ROLLOUT_KIND, node_id=node_id)
             message = f"superseded by a spec that {issued_by} has set"
             await supersede_parts(
                 context, transaction, older, node_ids=[node_id], parts=parts, asked_by=issued_by, message=message
             )
-        locked = await specs.lock(transaction, node_id=node_id)
+        previous = await specs.lock(transaction, node_id=node_id)
         result = await set_spec_in(
             context,
             transaction,
@@ -87,7 +88,7 @@ async def decide(
         )
         if dry_run or "host" not in map(section_of, parts):
             return Decision(result=result)
-        before = {} if locked is None or locked.body is None else approved_values(locked.body.full.host)
+        before = {} if previous is None or previous.body is None else approved_values(previous.body.full.host)
         after = approved_values(result.spec.host)
         batch_id = await _request_approval(
             context, transaction, node_id=node_id, before=before, after=after, asked_by=issued_by
@@ -117,9 +118,8 @@ async def allow_instances(
     waiting = [node_id for node_id in node_ids if node_id not in reports or not reports[node_id].HasField("room")]
     if not waiting:
         return None
-    batch_by_node = {
-        request.node_id: request.batch_id for request in await _open_requests(transaction, waiting, instances=True)
-    }
+    open_requests = await _open_requests(transaction, waiting, to_host_instances=True)
+    batch_by_node = {request.node_id: request.batch_id for request in open_requests}
     without_request = [node_id for node_id in waiting if node_id not in batch_by_node]
     if not without_request:
         return batch_by_node[waiting[0]]
@@ -161,7 +161,10 @@ def _contains(values: _Values, subset: _Values) -> bool:
 async def _request_approval(
     context: ServiceContext, transaction: Transaction, *, node_id: str, before: _Values, after: _Values, asked_by: str
 ) -> str | None:
-    """Ask approvers for the values that are new or still unapproved, and withdraw requests for removed values."""
+    """Ask approvers for the values that are new or still unapproved, and withdraw requests for removed values.
+
+    Return the batch to sign: the new one, or else that of an earlier request that still applies. None: there is none.
+    """
     changed = {name for name in after if after[name] != before.get(name)}
     needing_approval = changed | await _units_awaiting_approval(transaction, node_id)
     batch_id = None
@@ -176,12 +179,12 @@ async def _request_approval(
             # The withdrawn request may also have had values that are still in the spec. Request those again.
             needing_approval |= {name for name, value in values.items() if after.get(name) == value}
     to_request = needing_approval - already_requested
-    allow = await allow_payload(transaction, {name: value for name, value in after.items() if name in to_request})
-    if allow is None:
+    payload = await allow_payload(transaction, {name: value for name, value in after.items() if name in to_request})
+    if payload is None:
         return batch_id
-    await _check_daemon(transaction, node_id)
+    await _check_daemon_can_await_approval(transaction, node_id)
     run = EnqueueRequest(
-        kind=ALLOW_KIND, payload=allow, targets=Targets(node_ids=[node_id]), asked_by=asked_by, login=Login.ROOT
+        kind=ALLOW_KIND, payload=payload, targets=Targets(node_ids=[node_id]), asked_by=asked_by, login=Login.ROOT
     )
     return (await enqueue_in(context, transaction, run)).batch_id
 
@@ -194,16 +197,16 @@ async def _units_awaiting_approval(queries: Queries, node_id: str) -> set[str]:
 
 
 async def _open_requests(
-    queries: Queries, node_ids: Sequence[str], *, instances: bool = False
+    queries: Queries, node_ids: Sequence[str], *, to_host_instances: bool = False
 ) -> list[commands.Command]:
     """Return the nodes' unsent `spec.allow` commands, except those that belong to rollouts.
 
-    By default these are the requests for values. With `instances`, they are the requests to host instances.
+    By default these are the requests for values. `to_host_instances` selects those from `allow_instances` instead.
     """
     pending = await commands.list_page(
         queries, page_size=_REQUESTS_READ_MAX, node_ids=node_ids, kind=ALLOW_KIND, states=[CommandState.PENDING]
     )
-    pending = [request for request in pending if _payload_of(request).instances == instances]
+    pending = [request for request in pending if _payload_of(request).instances == to_host_instances]
     if not pending:
         return []
     owning_rollouts = await rollouts.get(queries, rollout_ids=[command.batch_id or "" for command in pending])
@@ -229,7 +232,7 @@ async def _withdraw(
     )
 
 
-async def _check_daemon(queries: Queries, node_id: str) -> None:
+async def _check_daemon_can_await_approval(queries: Queries, node_id: str) -> None:
     for daemon in await releases.daemons(queries, node_ids=[node_id]):
         if daemon.version and SPEC_ALLOW not in daemon.capabilities:
             raise refuse(

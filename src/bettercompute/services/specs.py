@@ -109,7 +109,7 @@ async def set_specs_in(
     locked_specs = await specs.lock_many(transaction, node_ids=list(edits))
     if unknown := sorted(edits.keys() - locked_specs.keys()):
         raise await no_node(transaction, unknown)
-    signer = None
+    signer = None  # loaded at its first use, and then shared by all nodes
     results: dict[str, SpecResult] = {}
     generations: dict[str, NewGeneration] = {}
     audit_values: dict[str, object] = {}
@@ -122,15 +122,17 @@ async def set_specs_in(
         spec = edits[node_id](current)
         if context.signing is None:
             _check_unsigned_access(spec)
-        elif spec.HasField("access"):
+        elif spec.HasField("access"):  # it lists the keys whose tunnel tickets the node accepts
             signer = signer or await context.signing.signer(transaction)
             spec = with_ticket_keys(spec, signer.key.public_key(), issuer=context.trust_domain)
         changed = changed_sections(current, spec)
         generation = before_generation
-        if locked.body is None or changed:
+        is_first_spec = locked.body is None
+        if is_first_spec or changed:
             if expected_generation is not None and expected_generation != before_generation:
                 await _check_not_set_since(transaction, node_id, expected=expected_generation)
             check_written_by_hand(spec, changed)
+            # The check above refuses writing the section `site`. This one refuses removing it while it is needed.
             if "site" in changed and _has_boot_entries(current):
                 raise _site_refused()
             if not dry_run:
@@ -152,12 +154,7 @@ async def set_specs_in(
         now_ms = next(iter(locked_specs.values())).now_ms
         await specs.publish_many(transaction, generations, issued_at_ms=now_ms, issued_by=issued_by, why=why)
         details = {
-            f"node/{node_id}": {
-                "generation": result.generation,
-                "before": result.before_generation,
-                "changed": list(result.changed),
-                "values": audit_values[node_id],
-            }
+            f"node/{node_id}": _audit_details(result, values=audit_values[node_id])
             for node_id, result in results.items()
             if node_id in generations
         }
@@ -165,6 +162,15 @@ async def set_specs_in(
             transaction, details, actor=issued_by, action="spec.set", why=why, draw_id=context.world.ids.uuid7
         )
     return results
+
+
+def _audit_details(result: SpecResult, *, values: object) -> dict[str, object]:
+    return {
+        "generation": result.generation,
+        "before": result.before_generation,
+        "changed": list(result.changed),
+        "values": values,
+    }
 
 
 async def publish(
@@ -239,6 +245,7 @@ async def with_access_rules(
 
 
 def _check_unsigned_access(spec: messages.NodeSpec) -> None:
+    """Refuse access rules without keys for tunnel tickets. An installation that does not sign has no key to add."""
     if spec.access.ops and not spec.access.ticket_jwks:
         raise refuse(
             Reason.BAD_REQUEST,

@@ -128,7 +128,7 @@ class StoreClient:
     async def check_lacks(self, file: str) -> None:
         """Check that the store accepts the login, and reports a file that was never uploaded as missing."""
         answer = await self.request("GET", file)
-        if answer.is_success:
+        if answer.is_success:  # a server that serves a nonexistent file is no backup storage
             raise conflict(Code.BACKUP_STORAGE_UNUSABLE, no_store(answer.status))
         # A store that hides its listing may answer 403 instead of 404. A DELETE then tests the login.
         if answer.status == HTTPStatus.FORBIDDEN:
@@ -158,7 +158,7 @@ class StoreClient:
             ids |= {backup_id for backup_id in listed_ids if backup_id > after}
             if len(ids) >= at_least or not page.is_truncated:
                 return sorted(ids), page.is_truncated
-            if page.continuation_token in ("", token):
+            if _is_stuck(page, sent_token=token):
                 break
             token = page.continuation_token
         raise _endless_listing()
@@ -181,7 +181,7 @@ class StoreClient:
             names |= {key.removeprefix(bucket.prefix) for key in page.keys}
             if not page.is_truncated:
                 return names
-            if page.continuation_token in ("", token):
+            if _is_stuck(page, sent_token=token):
                 break
             token = page.continuation_token
         raise _endless_listing()
@@ -195,9 +195,10 @@ class StoreClient:
         if self.store.kind is not StoreKind.S3:
             return {}
         signer = await self.signer()
+        shared_by_parts = first.rpartition("-")[0]  # a file's parts differ only after the last hyphen
+        just_before_first = first[:-1]  # `start-after` is exclusive
         for bucket in buckets.list_candidate_buckets(self.store.url):
-            # A file's parts differ only after the last hyphen. `start-after` is exclusive, so `first` is shortened.
-            query = {"prefix": bucket.prefix + first.rpartition("-")[0], "start-after": bucket.prefix + first[:-1]}
+            query = {"prefix": bucket.prefix + shared_by_parts, "start-after": bucket.prefix + just_before_first}
             address = signer.bucket_address(bucket, {"list-type": "2", "max-keys": str(PAGE_KEYS), **query})
             answer = await self.send("GET", address, bytes_max=_LISTING_BYTES_MAX)
             if answer.is_success and (listing := buckets.parse_listing(answer.body)):
@@ -304,7 +305,7 @@ class StoreClient:
                     verify=self._tls,
                     timeout=self.timeout_s(len(content)),
                     trust_env=not is_this_machine(httpx.URL(url).host),
-                    event_hooks={"request": [] if self.store.name == CONFIGURED else [_refuse_metadata]},
+                    event_hooks={"request": [] if self._is_from_config_file else [_refuse_metadata]},
                 ) as client,
                 # Hosts follow the redirects of a download too. httpx gives the password to no other server.
                 client.stream(
@@ -333,7 +334,7 @@ class StoreClient:
     def _no_answer(self, error: Exception) -> Unavailable:
         why = str(error) or type(error).__name__
         summary = f"the backup storage does not answer ({why})"
-        address = "`store_url`" if self.store.name == CONFIGURED else f"the address of backup storage {self.store.name}"
+        address = "`store_url`" if self._is_from_config_file else f"the address of backup storage {self.store.name}"
         if "WRONG_VERSION_NUMBER" in why:
             return TlsFailed(f"{summary}: it has no TLS, so write http:// in {address}")
         if "CERTIFICATE_VERIFY_FAILED" in why:
@@ -349,8 +350,8 @@ class StoreClient:
             return conflict(Code.BACKUP_STORAGE_UNUSABLE, problem, "let it send Content-Length")
         fault = fault_of(answer.method, answer.status, answer.body)
         is_transient = fault.passes
-        # The store `CONFIGURED` comes from the configuration file, so its fixes name the settings there.
-        if self.store.name != CONFIGURED or fault.reason == "store-full":
+        # The fixes for a store from the configuration file name the settings there.
+        if not self._is_from_config_file or fault.reason == "store-full":
             message = fault.message
         elif fault.reason == "store-unauthorized":
             message = f"{summary}: correct the password in the secret that `store_authorization` names"
@@ -360,9 +361,18 @@ class StoreClient:
             message = f"{summary}: let it take PUT, GET and DELETE at `store_url`"
         return Unavailable(message) if is_transient else conflict(Code.BACKUP_STORAGE_UNUSABLE, message)
 
+    @property
+    def _is_from_config_file(self) -> bool:
+        return self.store.name == CONFIGURED
+
     @cached_property
     def _tls(self) -> ssl.SSLContext:
         return as_lenient_as_curl(ssl.create_default_context())
+
+
+def _is_stuck(page: Listing, *, sent_token: str) -> bool:
+    """Return whether a truncated page lacks a new continuation token, so that the next page cannot be requested."""
+    return page.continuation_token in ("", sent_token)
 
 
 def _endless_listing() -> BetterComputeError:

@@ -151,6 +151,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
     if not await customers.is_suspended(transaction, customer_name_of(workflow)):
         await instance_workflows.supersede(transaction, workflow.subject)
         return False
+    # There is an objection if, for example, the request's token was revoked or the database was restored.
     current, objection = await engine.check_may_proceed(transaction, workflow)
     if objection is None:
         return await _advance(context, transaction, current)
@@ -181,7 +182,8 @@ async def _put_on_hold(transaction: Transaction, workflow: Workflow, *, reason: 
 
 async def _advance(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> bool:
     """Delete each resource separately, so that an offline host blocks no other. Return whether any was deleted."""
-    name, data = customer_name_of(workflow), TerminationData.of(workflow.data)
+    name = customer_name_of(workflow)
+    data = TerminationData.of(workflow.data)
     caller = Asker(context=context, name=workflow.asked_by, owner_prefix=data.customer_prefix, why=_WHY)
     obstacles: list[str] = []
     has_deleted = False
@@ -195,9 +197,8 @@ async def _advance(context: ServiceContext, transaction: Transaction, workflow: 
             if has_deleted:
                 break
     owned = await customers.belongings(transaction, name)
-    if left := [f"{kind} ({count:,})" for kind, count in owned.items() if count and kind != "backups"]:
-        wipe = [f"rollout {data.wipe_id} wipes the machines"] if owned["machines"] and data.wipe_id else []
-        after = replace(workflow, reason="", message="; ".join([f"left: {', '.join(left)}", *obstacles[:1], *wipe]))
+    if remainder := _describe_remainder(owned, obstacles=obstacles, wipe_id=data.wipe_id):
+        after = replace(workflow, reason="", message=remainder)
     else:
         after = replace(workflow, state=WorkflowState.SUCCEEDED, reason="", message="")
         await accounts.publish_termination(context, transaction, name, asked_by=workflow.asked_by)
@@ -206,9 +207,19 @@ async def _advance(context: ServiceContext, transaction: Transaction, workflow: 
     return has_deleted
 
 
+def _describe_remainder(counts: dict[str, int], *, obstacles: Sequence[str], wipe_id: str) -> str:
+    """Return what the customer still owns, and why. Empty: at most backups are left, which expire by themselves."""
+    left = [f"{kind} ({count:,})" for kind, count in counts.items() if count and kind != "backups"]
+    if not left:
+        return ""
+    wipe = [f"rollout {wipe_id} wipes the machines"] if counts["machines"] and wipe_id else []
+    return "; ".join([f"left: {', '.join(left)}", *obstacles[:1], *wipe])
+
+
 async def _deletions_by_kind(caller: Asker, transaction: Transaction, name: str) -> AsyncIterator[list[_Deletion]]:
     """Yield the deletions of each kind of resource, dependents first. Each kind is read after the earlier ones ran."""
-    context, size = caller.context, _LISTED_MAX
+    context = caller.context
+    size = _LISTED_MAX
     vms = await instances.get_many(transaction, (await customers.live_instances(transaction, name))[:size])
     yield [_Deletion(partial(lifecycle.change, caller, instance=vm, verb="delete"), vm.node_id) for vm in vms]
 
@@ -242,7 +253,7 @@ async def _deletions_by_kind(caller: Asker, transaction: Transaction, name: str)
 
 async def _attempt_batch(transaction: Transaction, batch: Sequence[_Deletion]) -> list[Refused]:
     """Attempt each deletion, and return the refusals. If all are refused, release the hosts' locks again."""
-    await capacity.begin_attempt(transaction)
+    await capacity.begin_attempt(transaction)  # sets an SQL savepoint: rolling back to it releases the locks
     if node_ids := sorted({deletion.node_id for deletion in batch if deletion.node_id}):
         await capacity.lock(transaction, node_ids=node_ids)
     refusals = [refused for deletion in batch if (refused := await _attempt(transaction, deletion))]

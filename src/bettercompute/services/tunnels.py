@@ -149,7 +149,7 @@ class TunnelService:
     async def _until_closed(self, tunnel: _Tunnel) -> messages.TunnelClosed:
         """Return how the tunnel ended."""
         try:
-            return await _race(self._run(tunnel), tunnel.wait_for_end_request(), tunnel.lost())
+            return await _race(self._run(tunnel), tunnel.wait_for_end_request(), tunnel.wait_for_disconnect())
         except BetterComputeError as error:
             reason = str(error.reason)
             if isinstance(error, ProtocolError) or reason in {Reason.BAD_PROOF, Reason.INVALID_FRAME}:
@@ -162,10 +162,11 @@ class TunnelService:
             return messages.TunnelClosed(exit_code=FAILED_EXIT_CODE, reason=Reason.BUG, message=detail)
 
     async def _run(self, tunnel: _Tunnel) -> messages.TunnelClosed:
+        """Check that the caller may open the tunnel, store it, and relay its frames until the node closes it."""
         if tunnel.instance_id:
             specs = await tunnels.entries(self._context.database, instance_ids=[tunnel.instance_id])
             tunnel.spec = specs.get(tunnel.instance_id)
-            check_entry(tunnel.spec, tunnel.caller, tunnel.request)
+            check_entry(tunnel.spec, tunnel.caller, tunnel.request)  # refuses a caller who may not enter the instance
         else:
             check_login(tunnel.caller, root=isinstance(tunnel.request, ExecRequest) and tunnel.request.root)
         self._limit_customer_rate(tunnel.caller)
@@ -219,6 +220,7 @@ class TunnelService:
             slots.release()
 
     async def _connect(self, tunnel: _Tunnel, node: Node) -> messages.TunnelClosed:
+        """Send the node a ticket, agree on the tunnel's key with it, and relay the frames."""
         signer = await ensure_ticket_keys(self._context, node_id=tunnel.node_id)
         one_use_key = certificates.generate_key()
         ticket = sign_ticket(_ticket(tunnel, signer, one_use_key), signer.key)
@@ -295,10 +297,7 @@ class TunnelService:
         valid_keys = [
             key
             for certificate in node_certificates
-            if certificate.identity_generation == node.identity_generation
-            and certificate.revoked_at_ms is None
-            and certificate.superseded_at_ms is None
-            and certificate.not_after_ms > now_ms
+            if _is_current(certificate, node, now_ms=now_ms)
             and isinstance(key := _key_of(certificate), ec.EllipticCurvePublicKey)
         ]
         return accept_key(
@@ -340,6 +339,7 @@ class TunnelService:
                 tunnel = self._open.get(end_request.tunnel_id)
                 if tunnel is not None:
                     tunnel.end(_refusal_of(end_request, tunnel))
+            # An instance may have been deleted, suspended or given to another customer since its tunnel opened.
             for tunnel in stored:
                 if tunnel.instance_id and (refusal := entry_refusal(specs.get(tunnel.instance_id), tunnel.caller)):
                     tunnel.end(refusal)
@@ -447,7 +447,7 @@ class _Tunnel:
             closed = closed_for_customer(closed)
         message = messages.TunnelFrame(closed=closed).SerializeToString()
         with contextlib.suppress(Refused):
-            await _race(self._client.send(message), self._wait_for_silence(), self.lost())
+            await _race(self._client.send(message), self._wait_for_silence(), self.wait_for_disconnect())
 
     async def _from_node(self, call: ClientCall, opener: FrameOpener) -> messages.TunnelClosed:
         while True:
@@ -500,8 +500,8 @@ class _Tunnel:
         while True:
             await self._receive_with_timeout()
 
-    async def lost(self) -> NoReturn:
-        """Wait until the client disconnects, even while its input is not being read."""
+    async def wait_for_disconnect(self) -> NoReturn:
+        """Raise `Refused` when the client disconnects, even while its input is not being read."""
         await self._client.lost()
         raise _refuse_gone("closed the connection, or lost it")
 
@@ -537,6 +537,15 @@ async def _receive_from_node(call: ClientCall, node_id: str) -> bytes:
             raise refuse_tunnel(TunnelReason(reason), call.status_message)
         raise _refuse_lost(node_id, call.status_message or "its daemon has stopped")
     return message
+
+
+def _is_current(certificate: StoredCertificate, node: Node, *, now_ms: int) -> bool:
+    return (
+        certificate.identity_generation == node.identity_generation
+        and certificate.revoked_at_ms is None
+        and certificate.superseded_at_ms is None
+        and certificate.not_after_ms > now_ms
+    )
 
 
 def _key_of(certificate: StoredCertificate) -> object:

@@ -43,21 +43,23 @@ class _Choice:
 async def plan(queries: Queries, *, version: str, node_ids: Sequence[str]) -> Mapping[str, Mapping[str, Any]]:
     """Return the payload of each node if approvers must sign, or else {}. Refuse a version that lacks a release."""
     needing_release: list[str] = []
-    versions: set[str] = set()
+    current_or_pending_versions: set[str] = set()
     for page in rollouts.pages_of(node_ids):
         found = await daemons(queries, node_ids=page)
         needing_release += _nodes_needing_release(found, version=version, node_ids=page)
-        versions.update(other for daemon in found for other in (daemon.version, *daemon.upgrading_to))
+        for daemon in found:
+            current_or_pending_versions.update((daemon.version, *daemon.upgrading_to))
     if needing_release:
         await releases.check_platforms(queries, version=version, node_ids=needing_release)
-    is_downgrade = any(is_older(version, than=other) for other in versions)
+    is_downgrade = any(is_older(version, than=other) for other in current_or_pending_versions)
     if not is_downgrade or not await downgrades.need_approval(queries):
         return {}
     check_approvable(len(node_ids))
     payloads: dict[str, dict[str, Any]] = {}
     for page in rollouts.pages_of(node_ids):
         choice = await _choose(queries, await daemons(queries, node_ids=page), version=version, node_ids=page)
-        for node_id, why in choice.unavailable.items():
+        if choice.unavailable:
+            node_id, why = next(iter(choice.unavailable.items()))
             raise refuse(Reason.CONFLICT, f"approvers sign the release of each node, and for {node_id}, {why}")
         payloads |= choice.payloads
     return payloads
@@ -75,6 +77,7 @@ async def start(
     choice = await _choose(transaction, found, version=version, node_ids=node_ids)
     # The (reason, message) of each node that fails.
     failures = {node_id: ("no-release", why) for node_id, why in choice.unavailable.items()}
+    # Nobody has signed this rollout. A node may have got a newer version since the plan, which makes this a downgrade.
     if await downgrades.need_approval(transaction):
         for daemon in found:
             if is_older(version, than=daemon.version):
@@ -107,7 +110,7 @@ async def _start_approved(
         for command in await commands.get_many(transaction, command_ids=old_daemon_command_ids)
         if command.kind == DOWNGRADE_KIND and command.state is CommandState.PENDING
     ]
-    if replaced:
+    if replaced:  # send the same payloads as upgrades with the approved deadline, and cancel the downgrades
         request = replace(
             _request(rollout, [command.node_id for command in replaced]),
             payloads_by_node={command.node_id: command.payload for command in replaced},

@@ -23,8 +23,10 @@ async def sign_in(
     """Create a session for an account that its issuer has vouched for, and return it with its secret.
 
     An account keeps the name of its first sign-in. At many issuers people can change their own names, and a new name
-    must neither undo a revocation nor attribute their actions to somebody else. `other_names` are those that other
-    claims would give the account. They can only keep it out, so they need not be verified.
+    must neither undo a revocation nor attribute their actions to somebody else.
+
+    `other_names` are the names in the account's other claims. They serve only to recognize a user who was revoked at
+    a former issuer. They cannot let anybody in, so they need not be verified.
     """
     async with context.database.transaction() as transaction:
         await _check_not_revoked_at_former_issuer(transaction, account, names=other_names)
@@ -33,7 +35,8 @@ async def sign_in(
             raise _revoked(user.name)
         # When an administrator configures another issuer, all accounts are new, and people keep their names. So only
         # a different account of the same issuer is refused.
-        if user.account is not None and user.account.issuer == account.issuer and user.account != account:
+        has_same_issuer = user.account is not None and user.account.issuer == account.issuer
+        if has_same_issuer and user.account != account:
             raise refuse(
                 Reason.ACCESS_DENIED,
                 f"the name {name} belongs to another account of the issuer: if yours replaces that one, an "
@@ -83,7 +86,8 @@ async def disqualify(context: ServiceContext, account: Account, refusal: Refused
 async def _stop_lasting_work(context: ServiceContext, transaction: Transaction, name: str) -> dict[str, list[str]]:
     """Pause the user's rollouts and end its drains, as when a token expires. Return the details for the audit log.
 
-    A revocation cancels more. But a mistake in the issuer's groups takes everybody's rights, and must be easy to undo.
+    Unlike a revocation, this cancels no rollout: a mistake in the issuer's groups can take everybody's rights at once,
+    and must be easy to undo.
     """
     # Rollouts are locked before hosts, as the controller locks them.
     paused = await rollouts.pause_for_lost_rights(context, transaction, leader=name)
@@ -133,9 +137,10 @@ async def restore(context: ServiceContext, *, name: str, restored_by: str, new_a
 
 
 async def _shut_out_former_account(transaction: Transaction, user: User) -> str | None:
-    """End the sessions of the account that has lost a name. If it was revoked, return the name under which it stays so.
+    """End the sessions of the account whose name is handed over to a new account.
 
-    The account may still exist at the issuer. If it were forgotten, it could sign in as a new user.
+    If the former account was revoked, keep it as a revoked user under another name, and return that name. It may still
+    exist at the issuer, so if it were forgotten, it could sign in as a new user.
     """
     await users.end_sessions(transaction, user.name)
     if user.account is None or user.revoked_at_ms is None:

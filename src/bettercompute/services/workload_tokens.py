@@ -135,12 +135,15 @@ class WorkloadTokenIssuer:
         raise _NoToken("not-bound", "the node's spec does not list this instance as running")
 
     async def _check_subject(self, spec: messages.InstanceSpec, *, node_id: str) -> None:
-        """Refuse the id of a managed instance, except in the controller's spec on the instance's own host."""
+        """Refuse a spec that would get the identity of a managed instance that it does not stand for.
+
+        That is a copy which a former host still has, or a hand-written spec with the id of a managed instance.
+        """
         from bettercompute.store import instances  # late, because a gateway process imports this module
 
         instance_id = spec.instance_id.strip().lower()  # a verifier may ignore case and spaces in the subject
         managed = await instances.get(self._context.database, instance_id)
-        if spec.changed_at_ms:  # only the controller's specs of managed instances have this field
+        if _is_written_by_controller(spec):
             if managed is not None and managed.node_id != node_id:
                 raise _NoToken("not-bound", f"the instance is on node {managed.node_id}")
         # The UUID check catches managed instances without a row: deleted long ago, or lost in a database restore.
@@ -173,7 +176,7 @@ class WorkloadTokenIssuer:
             "node": node_id,
             "site": "" if node is None else node.site,
         }
-        if spec.changed_at_ms:  # no hand-written spec has it
+        if _is_written_by_controller(spec):
             claims |= {"name": spec.name, "owner": spec.owner}
         keys = await self._keys(now_s=now_s)
         return sign_jwt(claims, token_keys.signing_key(keys, now_s=now_s).key)
@@ -191,6 +194,10 @@ class WorkloadTokenIssuer:
         if stored is None or renew(stored) != stored:
             stored = await self._store.update_internal(self._context, name=KEYS_SECRET, change=renew)
         return token_keys.read_keys(stored)
+
+
+def _is_written_by_controller(spec: messages.InstanceSpec) -> bool:
+    return bool(spec.changed_at_ms)  # `specs.check_written_by_hand` refuses this field
 
 
 def _seal(request: messages.WorkloadTokenRequest, token: str, *, now_ms: int) -> str:

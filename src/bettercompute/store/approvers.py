@@ -112,8 +112,9 @@ async def sets(queries: Queries) -> list[StoredSet]:
 
 async def next_epoch(transaction: Transaction) -> int:
     """Return an epoch that every node accepts: higher than any that the database or a node knows."""
-    # The query ignores epochs above `believed_max` that nodes report, so a false report cannot use up all epochs.
-    # The first run thus reads only the database's epoch. The second adds the reports that are plausibly close to it.
+    # After a restore, nodes may know newer sets than the database. But a false report must not use up all epochs, so
+    # the query ignores reports above `believed_max`. The first run thus reads only the database's epoch, and the second
+    # adds the reports that are plausibly close to it.
     stored = await transaction.fetch_one("approvers.highest_epoch", believed_max=0)
     stored_epoch = 0 if stored is None else stored["epoch"]
     with_reports = await transaction.fetch_one("approvers.highest_epoch", believed_max=stored_epoch + EPOCH_STEP_MAX)

@@ -137,12 +137,12 @@ async def lineage(queries: Queries, backup_id: str) -> list[Backup]:
     return [found[ancestor_id] for ancestor_id in ids]
 
 
-async def lineages(queries: Queries, lasts: Sequence[Backup]) -> list[list[Backup]]:
+async def lineages(queries: Queries, backups: Sequence[Backup]) -> list[list[Backup]]:
     """Return the `lineage` of each backup. Ancestors that several chains share are read once."""
-    parent_ids = [backup.parent_id for backup in lasts if backup.parent_id]
+    parent_ids = [backup.parent_id for backup in backups if backup.parent_id]
     rows = await queries.fetch("backups.ancestors", backup_ids=parent_ids) if parent_ids else []
     ancestors = await get_many(queries, [row["backup_id"] for row in rows]) if rows else {}
-    chains = [[last] for last in lasts]
+    chains = [[backup] for backup in backups]
     for chain in chains:
         while parent := ancestors.get(chain[0].parent_id or ""):
             chain.insert(0, parent)
@@ -254,7 +254,7 @@ async def listed_between(queries: Queries, *, store: str, after: str, last: str)
 
 
 async def sample(queries: Queries, *, start: str, count: int) -> list[Backup]:
-    """Return the first backups with a name or a child from the id `start` on, wrapping around."""
+    """Return up to `count` backups that have a name or a child. Begin at the id `start`, and wrap around at the end."""
     ids = [row["backup_id"] for row in await queries.fetch("backups.sample", start=start, count=count)]
     return list((await get_many(queries, ids)).values())
 
@@ -265,7 +265,10 @@ async def damaged(queries: Queries, *, page_size: int) -> list[str]:
 
 
 async def list_failed_verifications(queries: Queries, *, page_size: int) -> dict[str, str]:
-    """Return why verifications failed, by the newest such backup of each instance whose plan still waits for one."""
+    """Return why verifications could not be done, by backup name.
+
+    It covers the instances whose backup plan has a verification due, and of each only the newest such backup.
+    """
     rows = await queries.fetch("backups.list_failed_verifications", prefix=NOT_VERIFIED, page_size=page_size)
     return {row["image"]: row["verify_message"].removeprefix(NOT_VERIFIED) for row in rows}
 

@@ -218,9 +218,13 @@ async def of_node(
     )
     ids = row["allocation_ids"]
     found = await queries.fetch("bookings.allocations", allocation_ids=ids, booking_ids=[]) if ids else []
-    names = NodeRows.__dataclass_fields__.keys() - {"allocations"}
-    decoded = {"disabled": disabled_of(row["disabled"]), "cleared_ms": json.loads(row["cleared_ms"] or "{}")}
-    return NodeRows(allocations=list(map(_allocation, found)), **{name: row[name] for name in names} | decoded)
+    plain_fields = NodeRows.__dataclass_fields__.keys() - {"allocations", "disabled", "cleared_ms"}
+    return NodeRows(
+        disabled=disabled_of(row["disabled"]),
+        cleared_ms=json.loads(row["cleared_ms"] or "{}"),
+        allocations=list(map(_allocation, found)),
+        **{name: row[name] for name in plain_fields},
+    )
 
 
 async def set_allocations(
@@ -246,16 +250,20 @@ async def set_allocations(
         if (old := before.get(allocation.allocation_id)) is None or old.held != allocation.held
     ]
     # The unique index is checked row by row, so devices are released before others take them.
-    for active in (False, True):
-        devices = [
-            (allocation.allocation_id, device_id)
-            for allocation in with_changed_devices
-            for device_id in allocation.devices
-            if (device_id in allocation.held) == active
-        ]
-        if devices:
-            named = columns(devices, "allocation_ids", "device_ids")
-            await transaction.execute("bookings.set_held", active=active, **named)
+    await _store_devices(transaction, with_changed_devices, held=False)
+    await _store_devices(transaction, with_changed_devices, held=True)
+
+
+async def _store_devices(transaction: Transaction, allocations: Sequence[Allocation], *, held: bool) -> None:
+    """Store either the devices that these allocations hold now, or those of their devices that they do not hold."""
+    devices = [
+        (allocation.allocation_id, device_id)
+        for allocation in allocations
+        for device_id in allocation.devices
+        if (device_id in allocation.held) == held
+    ]
+    if devices:
+        await transaction.execute("bookings.set_held", active=held, **columns(devices, "allocation_ids", "device_ids"))
 
 
 async def span(queries: Queries, *, owner: str | None) -> tuple[int, int]:

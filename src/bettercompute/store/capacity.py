@@ -161,6 +161,7 @@ async def set_lost(transaction: Transaction, *, node_id: str) -> None:
 
 async def has_older_host(queries: Queries) -> bool:
     """Return whether an enabled host still has the VM firewall of 0.4.0. Hosts that a rollout disabled count too."""
+    # Such a host has a firewall, but does not know the rules that name another firewall as their source.
     present_label = capabilities.LABEL_PREFIX + capabilities.INSTANCE_NETWORK_POLICY
     absent_label = capabilities.LABEL_PREFIX + capabilities.INSTANCE_FIREWALL_SOURCES
     return await queries.fetch_one("capacity.one_without", has=present_label, lacks=absent_label) is not None
@@ -194,8 +195,7 @@ async def roomiest(
     """Return the enabled and connected hosts that meet the requirements and had most free memory when last written."""
     # Pick one operator's label by which the query narrows the hosts first. System labels, such as capabilities, would
     # exclude few hosts, because nearly every host has them.
-    narrowing = (item for item in requirements if item.source is Source.OPERATOR and item.values and not item.negated)
-    label = next(narrowing, None)
+    label = next(filter(_requires_operator_label_value, requirements), None)
     rows = await queries.fetch(
         "capacity.roomiest",
         label_key=None if label is None else label.key,
@@ -205,6 +205,10 @@ async def roomiest(
         **selector_arguments(requirements),
     )
     return [row["node_id"] for row in rows]
+
+
+def _requires_operator_label_value(requirement: Requirement) -> bool:
+    return requirement.source is Source.OPERATOR and bool(requirement.values) and not requirement.negated
 
 
 async def node_ids(queries: Queries, *, with_others: bool = False) -> tuple[list[str], list[str]]:
@@ -286,11 +290,12 @@ async def _add_memory_of_overcommitted(queries: Queries, by_node: Mapping[str, H
         return
     for row in await queries.fetch("capacity.running_memory", node_ids=overcommitted, warm_up_ms=WARM_UP_MS):
         host = by_node[row["node_id"]]
-        host.running_memory_bytes, host.incoming_memory_bytes = row["running_bytes"], row["incoming_bytes"]
+        host.running_memory_bytes = row["running_bytes"]
+        host.incoming_memory_bytes = row["incoming_bytes"]
 
 
 async def labels(queries: Queries, *, node_ids: Collection[str], keys: Collection[str]) -> dict[str, dict[str, str]]:
-    """Return, by node, its values for these keys. Each comes from the source that the key's name implies."""
+    """Return each node's labels with these keys. A key's name decides its `Source`, such as an operator."""
     # The statement has one parameter `SOURCE_keys` for each source of labels.
     by_source: dict[str, list[str]] = {f"{source}_keys": [] for source in Source}
     for key in sorted(keys):

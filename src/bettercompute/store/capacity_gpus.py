@@ -58,7 +58,7 @@ class BookingBilling(NamedTuple):
 
 async def complete(queries: Queries, hosts: Mapping[str, Host]) -> None:
     """Fill in each host's device holders and, if its daemon is old, its devices. `hosts` is keyed by node id."""
-    # A daemon is known to be new only if it has said, in its current session, that it carries out assignments.
+    # A daemon may be old unless it has reported, in its current session, that it carries out device assignments.
     possibly_old = [host for host in hosts.values() if not (host.is_reported and host.room.takes_assignments)]
     if possibly_old:
         inventories = await queries.fetch(
@@ -98,7 +98,7 @@ async def holds(queries: Queries, *, node_ids: Sequence[str], from_ms: int, unti
 
 
 async def running(queries: Queries, *, booking_id: str) -> tuple[BookingDemand, dict[str, Hold]] | None:
-    """Return what a booking has asked for, and what it has on each node. None: it has been told to end everywhere."""
+    """Return a booking's demand and its hold on each node. None: all its allocations are ending or have ended."""
     rows = await queries.fetch("capacity_gpus.running", booking_id=booking_id)
     if not rows:
         return None

@@ -95,10 +95,12 @@ async def insert_missing(
     problem = f"certificate {presented.serial} of node {node_id} is not on record, and older than"
     recorded = await of_node(transaction, node_id=node_id)
     current = [certificate for certificate in recorded if certificate.identity_generation == identity_generation]
-    if current and min(certificate.not_before_ms for certificate in current) > presented.not_before_ms:
+    predates_identity = bool(current) and presented.not_before_ms < min(stored.not_before_ms for stored in current)
+    if predates_identity:
         raise refuse(Reason.OLD_GENERATION, f"{problem} the node's current identity: {NEW_TOKEN}")
     used = [certificate for certificate in current if certificate.first_used_at_ms is not None]
-    if any(certificate.not_before_ms > presented.not_before_ms for certificate in used):
+    has_used_newer = any(certificate.not_before_ms > presented.not_before_ms for certificate in used)
+    if has_used_newer:
         raise refuse(Reason.SUPERSEDED_CERTIFICATE, f"{problem} one that the node has used: {NEW_TOKEN}")
     new = NewCertificate(
         serial=presented.serial,
@@ -111,6 +113,7 @@ async def insert_missing(
         not_after_ms=presented.not_after_ms,
         allowed_kinds=recorded[0].allowed_kinds if recorded else None,
     )
+    # The validity of a certificate begins `BACKDATE_MS` before it is issued.
     await insert(transaction, new, issued_at_ms=presented.not_before_ms + pki_certificates.BACKDATE_MS)
     found = await find(transaction, serial=presented.serial)
     assert found is not None, "it was inserted above"

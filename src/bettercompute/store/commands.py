@@ -296,8 +296,8 @@ async def newest_batches(
 ) -> list[BatchCounts]:
     """Return the next older batches before the id `before`, newest first.
 
-    Without `with_steps`, the inner steps of rollouts are skipped. The query visits a limited number of batches, so the
-    batch with `ends_page` may still be such a step.
+    Without `with_steps`, the inner steps of rollouts are skipped. The query visits a limited number of batches. The
+    last one that it visits is returned with `ends_page` even if it is such a step, as the cursor for the next page.
     """
     rows = await queries.fetch(
         "commands.newest_batches", before=before, page_size=page_size, with_steps=with_steps, visits_max=40 * page_size

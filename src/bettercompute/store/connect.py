@@ -111,8 +111,10 @@ async def connect_to_primary(
     settings = {**address.settings, **_SETTINGS, "application_name": application_name, **limits.startup_settings()}
 
     async def attempt(server: Mapping[str, Any], *, first_try_at: datetime | None = None) -> _Candidate:
+        """Connect to one host, and check that it is a primary that we can use."""
         # The driver recognizes a standby by its greeting, but a pooler repeats the greeting of its first connection
-        # even after a failover. So the driver chooses only among hosts that the environment names.
+        # even after a failover. So accept any server here, and test `is_standby` below. Only if the address names no
+        # host does the driver pick the primary, from the hosts that the environment names.
         wanted = "any" if "host" in server else "primary"
         with connecting(server):
             driver_options = {**server, **_tls(address), **options, "target_session_attrs": wanted}
@@ -142,7 +144,8 @@ async def connect_to_primary(
         return await attempt(server, first_try_at=first_try_at)
 
     candidate = await _newest([attempt(server) for server in address.servers])
-    if not _TIMELINES.admit(candidate):
+    is_old_primary = not _TIMELINES.admit(candidate)
+    if is_old_primary:
         candidate.connection.terminate()
         raise Unavailable(
             f"the database that answers is an old primary (timeline {candidate.timeline}): a standby was promoted "
@@ -330,8 +333,7 @@ async def _refuse_transaction_pooler(
 ) -> None:
     """Refuse a pooler that shares one server connection between clients.
 
-    Behind a pooler, the process id of the connection differs from the id of the process that runs a query. A second
-    client then shows whether both get the same process.
+    The check opens a second client, and compares the server processes that run the queries of the two.
     """
     query = "SELECT pg_backend_pid()"
     other = await asyncpg.connect(**options)
@@ -343,6 +345,7 @@ async def _refuse_transaction_pooler(
                     own_process = await connection.fetchval(query)
                     async with other.transaction():
                         other_process = await other.fetchval(query)
+                        # A sharing pooler gives our process to the other client, or gives us another process meanwhile.
                         if other_process == own_process or await connection.fetchval(query) != own_process:
                             raise refuse(Reason.CONFLICT, SHARED_CONNECTION)
     finally:

@@ -83,7 +83,7 @@ class Customer:
     """The most that a month may cost, in millionths of the currency. None: no limit."""
     suspend_at_limit: bool = False
     spending_percent: int = 0
-    """The highest threshold of that limit that it has reached in `spending_month`, or 0."""
+    """The highest threshold, in percent of `spending_limit`, that it has reached in `spending_month`, or 0."""
     spending_month: date | None = None
     shop_client: str = ""
     """The shop's id of the client who has this account."""
@@ -128,7 +128,7 @@ async def terminating(queries: Queries, names: Sequence[str]) -> list[str]:
 
 
 async def expire_backups(transaction: Transaction, name: str, *, days: int) -> None:
-    """Let the backups of all instances that a customer has or had expire, once each is deleted."""
+    """Set an expiry on the backups of a customer's present and former instances. It applies once they are deleted."""
     await transaction.execute("customers.expire_backups", name=name, days=days)
 
 

@@ -244,7 +244,7 @@ class Database(Queries):
             )
         time = None if clock is None else SteadyTime(clock)
         database = cls(pool, dsn=dsn, dice=dice, pool_size=pool_size, time=time)
-        database._is_behind_pooler = leads_to_pooler(address)
+        database._is_behind_pooler = leads_to_pooler(address)  # known only now that the pool has connected
         if len(address.servers) > 1:
             database._primary_check = asyncio.create_task(
                 database._check_primary(application_name), name="database-primary"
@@ -291,8 +291,8 @@ class Database(Queries):
     async def retrying(self, work: Callable[[Transaction], Awaitable[T]], *, attempts: int = RETRY_ATTEMPTS) -> T:
         """Run `work` in a transaction, and repeat it after a conflict. Only for work that can be repeated.
 
-        A `StaleRead` counts as a conflict. Work that keeps what it has read before the transaction meets it each time,
-        and its caller then gets that refusal.
+        A `StaleRead` counts as a conflict. If `work` relies on a value that was read before the transaction, that value
+        is stale in every attempt, and the caller gets the last `StaleRead`.
         """
         for attempt in range(1, attempts + 1):
             try:
@@ -367,7 +367,8 @@ class Database(Queries):
         try:
             await self._release(connection)
         except BetterComputeError:
-            if not isinstance(error, asyncio.CancelledError):  # a task that loses its cancellation goes on running
+            # This failure must not replace a cancellation, or the cancelled task would go on running.
+            if not isinstance(error, asyncio.CancelledError):
                 raise
 
     async def _run(self, sql: str, arguments: Sequence[Any]) -> list[Row]:

@@ -86,11 +86,11 @@ class Receiver:
         self._egress = egress
         self._clock = clock
         self._connection: _Connection | None = None
-        self._used_ms = 0
+        self._last_used_at_ms = 0
 
     async def post(self, event: EventShape) -> Outcome:
         """Make one attempt. Whatever the receiver or the network does is an outcome, and raises nothing."""
-        if self._clock.monotonic_ms() - self._used_ms > _IDLE_MS_MAX:
+        if self._clock.monotonic_ms() - self._last_used_at_ms > _IDLE_MS_MAX:
             self.close()
         try:
             async with asyncio.timeout(_ATTEMPT_S):
@@ -98,9 +98,10 @@ class Receiver:
         except (OSError, h11.ProtocolError, DialFailed) as error:
             self.close()
             return Outcome(error=printable(_explain(error))[:_ERROR_CHARACTERS_MAX])
-        if not await connection.finish():
+        is_reusable = await connection.finish()
+        if not is_reusable:
             self.close()
-        self._used_ms = self._clock.monotonic_ms()
+        self._last_used_at_ms = self._clock.monotonic_ms()
         return _outcome(response)
 
     def close(self) -> None:
@@ -223,6 +224,7 @@ def _outcome(response: h11.Response) -> Outcome:
     error = f"it answers {status}"
     if HTTPStatus.MULTIPLE_CHOICES <= status < HTTPStatus.BAD_REQUEST:
         error += ", and redirects are not followed: set the final URL"
+    # Only a number of seconds counts, not a date. Nine digits bound what a hostile receiver can make us parse.
     seconds = dict(response.headers).get(b"retry-after", b"")[:9]
     return Outcome(error=error, status=status, retry_after_ms=int(seconds) * 1000 if seconds.isdigit() else 0)
 

@@ -2,8 +2,6 @@
 
 A rollout is `held` if all its commands were created at its start, for approvers to sign. Each is then released when its
 node's turn comes. A node is *occupied* if a customer depends on it. A node's `subject` is its node id.
-
-An `unbatched` rollout gets no approval. Its commands count against the hourly number that approvers allow without one.
 """
 
 from __future__ import annotations
@@ -59,12 +57,13 @@ class CommandWork(Work):
         run = await plan_run(transaction, command)
         node_ids = [node.node_id for node in run.nodes]
         await check_references(context, transaction, run.payload, node_ids=node_ids, caller=command)
-        occupied = await _occupied(transaction, node_ids) if request.skip_occupied else {}
+        occupied = await _describe_occupied(transaction, node_ids) if request.skip_occupied else {}
+        has_node_to_run_on = len(occupied) < len(node_ids)
         return Plan(
             kind=run.kind.name,
             nodes=run.nodes,
             timeout_ms=request.timeout_ms or run.kind.timeout_ms,
-            needs_approval=run.approvers is not None and len(occupied) < len(node_ids),
+            needs_approval=run.approvers is not None and has_node_to_run_on,
             occupied=occupied,
         )
 
@@ -113,7 +112,7 @@ async def send(
     return await _enqueue(context, transaction, rollout, nodes, payload)
 
 
-async def _occupied(transaction: Transaction, node_ids: Sequence[str]) -> dict[str, str]:
+async def _describe_occupied(transaction: Transaction, node_ids: Sequence[str]) -> dict[str, str]:
     """Return the message for each occupied node. Omit customer names, because restricted tokens can read it."""
     found = await occupancy.disturbed_through(transaction, node_ids)
     return {node_id: usage.anonymous().describe() for node_id, usage in found.items() if usage.is_occupied}
@@ -123,10 +122,10 @@ async def _skip_occupied(
     context: ServiceContext, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
 ) -> bool:
     """Skip the nodes that have got a customer since the rollout began. Return whether there were any."""
-    why = await _occupied(transaction, [node.subject for node in nodes])
-    occupied = [node for node in nodes if node.subject in why]
+    usage = await _describe_occupied(transaction, [node.subject for node in nodes])
+    occupied = [node for node in nodes if node.subject in usage]
     skipped = [
-        EndedNode(workflow_id=node.workflow_id, state=WorkflowState.SKIPPED, reason=IN_USE, message=why[node.subject])
+        EndedNode(workflow_id=node.workflow_id, state=WorkflowState.SKIPPED, reason=IN_USE, message=usage[node.subject])
         for node in occupied
     ]
     await rollouts.end_workflows(transaction, rollout, skipped)
@@ -184,6 +183,7 @@ async def _enqueue(
             not_after_in_ms=SENT_WITHIN_MS,
             batch_id=rollout.rollout_id,
             begins_batch=not rollout.begun,
+            # This skips approval. The commands count against the hourly number that approvers allow without one.
             unbatched=rollout.unbatched,
         ),
     )

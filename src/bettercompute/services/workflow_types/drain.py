@@ -118,7 +118,7 @@ class Turn:
     async def after_command(self, transaction: Transaction, step: Step) -> bool:
         """Carry out the step that was decided from the state of the node's command."""
         if isinstance(step, Requeue):
-            # The node keeps its concurrency slot, because its host is still disabled.
+            # Requeue the node and start it again at once: it keeps its concurrency slot, as its host is still disabled.
             if await rollouts.put_back(transaction, self.rollout, [self.node]):
                 # `rollout.held`: approvers have signed its commands in advance, so reuse the same command.
                 command_id = self.node.command_id if self.rollout.held else None
@@ -151,7 +151,7 @@ class Turn:
         if is_returning and facts.is_present and not facts.unfit:
             unproven, check_data = await self._check_return(transaction, facts)
             facts = replace(facts, unproven=unproven)
-        match await self._unless_ceph_objects(transaction, draining.next_step(facts)):
+        match await self._wait_for_ceph_before_sending(transaction, draining.next_step(facts)):
             case draining.Drain(message):
                 drain_data = await self._keep_draining(transaction)
                 return await self._store_progress(
@@ -183,12 +183,12 @@ class Turn:
             case EndWorkflow() as step:
                 return await self._end(transaction, step)
 
-    async def _unless_ceph_objects(self, transaction: Transaction, step: draining.Step) -> draining.Step:
+    async def _wait_for_ceph_before_sending(self, transaction: Transaction, step: draining.Step) -> draining.Step:
         """Keep the host drained, and send no command, while its Ceph cluster cannot spare it."""
-        if isinstance(step, draining.Send) and (
-            held := await reboots.hold_back(transaction, self.rollout, [self.node], reboots_now=True)
-        ):
-            return draining.Drain(f"the host is empty, and waits for Ceph: {held[self.node.subject]}")
+        if not isinstance(step, draining.Send):
+            return step
+        if objections := await reboots.hold_back(transaction, self.rollout, [self.node], reboots_now=True):
+            return draining.Drain(f"the host is empty, and waits for Ceph: {objections[self.node.subject]}")
         return step
 
     async def _facts(self, transaction: Transaction, *, why_held: str, paused_until_ms: int) -> Facts:
@@ -215,9 +215,10 @@ class Turn:
         )
         if self.phase is Phase.RETURNING or why_held or not facts.is_present:
             return facts
+        # A node that is no host, such as a storage agent, may run on a host's machine, and would reboot that host too.
         if host_ids := await _hosts_in_service_beside(transaction, node_id):
-            has_turn = await stored_drains.has_turn(transaction, host_ids, rollout_id=rollout.rollout_id)
-            return replace(facts, shares_machine=True, host_has_turn=has_turn)
+            rollout_covers_host = await stored_drains.has_turn(transaction, host_ids, rollout_id=rollout.rollout_id)
+            return replace(facts, shares_machine=True, host_has_turn=rollout_covers_host)
         drain = await stored_drains.get(transaction, node_id)
         guests = len(await drains.residents_of(transaction, node_id, leaves_stopped=True))
         obstacle = "" if drain is None else drain.obstacle
@@ -238,10 +239,12 @@ class Turn:
         if await self._awaits_reboot(transaction, facts):
             wait = format_duration(facts.reboot_wait_ms)
             return f"the script may have scheduled a reboot, which is awaited for up to {wait} (--watch)", {}
-        node_id, data = self.node.subject, self.node.data
+        node_id = self.node.subject
+        data = self.node.data
         check_id = data.get("check_id")
         runtime = await _runtime_for_guests(transaction, node_id)
-        if await capacity_recheck.is_possible(transaction, node_id, only_reboot=runtime is None):
+        only_reboot = runtime is None  # a node that gets no guests need only show that its reboot is over
+        if await capacity_recheck.is_possible(transaction, node_id, only_reboot=only_reboot):
             found = await capacity_recheck.outcome(transaction, check_id, runtime=runtime, now_ms=self.rollout.now_ms)
         else:
             found = capacity_recheck.Outcome(has_passed=True, is_impossible=True)
@@ -250,7 +253,7 @@ class Turn:
         if found.has_passed:
             return "", {}
         if found.is_due:
-            check_id = await capacity_recheck.send(self.context, transaction, node_id, only_reboot=runtime is None)
+            check_id = await capacity_recheck.send(self.context, transaction, node_id, only_reboot=only_reboot)
         problem = found.problem or data.get("check_problem", "")
         return problem or "its check has not ended", {"check_id": check_id, "check_problem": problem}
 
@@ -306,7 +309,7 @@ class Turn:
         return True
 
     def _may_enable(self, step: EndWorkflow) -> bool:
-        """Return whether the turn has succeeded, or has found the host in service and not run the command on it.
+        """Return whether to enable the host: its turn has succeeded, or it was enabled before and got no command.
 
         A host that was disabled already may have been broken by an earlier attempt, or by another rollout.
         """

@@ -68,14 +68,14 @@ class MachineWork(Work):
         """Match the labels of machines, which need not have a node."""
         field_names = {"site", "state", *await selector_keys.machine_fields(queries, requirements)}
 
-        def values(machine: Machine) -> dict[str, str]:
+        def labels_and_fields(machine: Machine) -> dict[str, str]:
             set_fields = {key: value for key in field_names if (value := getattr(machine, key))}
             return {**machine.labels, **set_fields}
 
         return frozenset(
             choice.machine.name
             for choice in plan.machines
-            if not choice.skipped and _matches(values(choice.machine), requirements)
+            if not choice.skipped and _matches(labels_and_fields(choice.machine), requirements)
         )
 
     async def supersede(
@@ -117,7 +117,7 @@ class MachineWork(Work):
         held: dict[str, dict[str, str]] = {}
         if plan.needs_approval:
             held = await _create_held_commands(context, transaction, rollout, terms, choices_with_workflows)
-        filled = [
+        workflows_with_data = [
             replace(
                 new, agent_id=workflow.agent_id, data=_initial_data(terms, workflow, held=held.get(workflow.name, {}))
             )
@@ -125,7 +125,9 @@ class MachineWork(Work):
         ]
         # `watch_ms` watches for a node that disconnects after its change. Only a deployment results in such a node.
         watch_ms = rollout.watch_ms if request.type is WorkflowType.DEPLOY else 0
-        await rollouts.insert(transaction, replace(rollout, payload=terms.payload, watch_ms=watch_ms), filled)
+        await rollouts.insert(
+            transaction, replace(rollout, payload=terms.payload, watch_ms=watch_ms), workflows_with_data
+        )
         skipped = [
             EndedNode(
                 workflow_id=workflow.workflow_id,
@@ -158,6 +160,7 @@ class MachineWork(Work):
     ) -> list[StartedNode]:
         """Check the machines again, because their turn may come hours after the plan, and request their files."""
         terms = await Terms.of(transaction, rollout.rollout_id)
+        # Approvers may have been set up since this rollout began without their signatures.
         if not rollout.held and await planned.approvals_required(transaction, terms.writing_kinds):
             raise refuse(Reason.CONFLICT, "approvers must sign such work by now: cancel the rollout, and begin again")
         found = await machine_workflows.get(transaction, workflow_ids=[node.workflow_id for node in nodes])
@@ -204,8 +207,11 @@ async def approvals_required(queries: Queries, request: MachineRequest, chosen: 
     included = [choice for choice in chosen if not choice.skipped]
     without_bmc = [choice for choice in included if bmcs.target_of(choice.machine) is None]
     unrented = [choice for choice in without_bmc if not choice.machine.tenant]
+    any_has_bmc = len(without_bmc) < len(included)
+    # Each kind of command that the rollout would send, as `Terms.kinds_to_sign` later chooses them for one machine.
     is_needed = {
-        BMC_POWER_KIND: len(without_bmc) < len(included),
+        BMC_POWER_KIND: any_has_bmc,
+        # A machine without a BMC is restarted through its own node, unless it is rented.
         REBOOT_KIND: request.interrupt and bool(await _node_ids(queries, unrented)),
         WIPE_KIND: request.wipe_level or any(choice.wipe_level for choice in included),
         IMAGE_KIND: request.image,
@@ -268,7 +274,8 @@ async def _node_ids(queries: Queries, chosen: Sequence[PlannedMachine]) -> dict[
     named = await stored_nodes.existing(queries, node_ids=[choice.machine.name for choice in chosen])
     node_ids = {node.node_id: node.node_id for node in named}
     connected = {node.node_id for node in named if node.state == "connected"}
-    for node in await machines.claimants(queries, mac_addresses=list(by_mac)):
+    nodes_with_same_mac = await machines.claimants(queries, mac_addresses=list(by_mac))
+    for node in nodes_with_same_mac:
         machine = by_mac[node.mac_address]
         if node.connected and node.node_id != machine.ramdisk_id and machine.name not in connected:
             node_ids[machine.name] = node.node_id
@@ -281,13 +288,14 @@ def _draft_workflow(
     machine = chosen.machine
     disks = [disk_choice.target_of(disk) for disk in chosen.disks]
     built_in = [] if machine.hardware is None else disk_choice.built_in(machine.hardware.disks.disks)
+    leaves_no_disk_out = all(disk in chosen.disks or disk in chosen.erased_before for disk in built_in)
     target = Target(
         mac_address=machine.mac_address,
         ramdisk_id=machine.ramdisk_id,
         node_id=node_id or machine.name,
         has_node=node_id is not None,
         disks=[{"serial": disk.serial, "wwn": disk.wwn, "size_bytes": disk.size_bytes} for disk in disks],
-        all_disks=bool(disks) and all(disk in chosen.disks or disk in chosen.erased_before for disk in built_in),
+        all_disks=bool(disks) and leaves_no_disk_out,
         # This wipe completes an erasure that earlier wipes of other disks began.
         completes=bool(chosen.erased_before),
         whole_drives=chosen.whole_drives,
@@ -360,6 +368,7 @@ async def _no_longer_eligible(
         state = WorkflowState.FAILED
         if workflow.superseded_by:
             state, reason, message = WorkflowState.CANCELLED, SUPERSEDED, workflow.superseded_by
+        # `ramdisk_id` derives from the site and the MAC address: if it differs, the name now means another machine.
         elif machine is None or machine.ramdisk_id != workflow.target.ramdisk_id:
             state, reason, message = WorkflowState.CANCELLED, "machine-removed", REMOVED
         elif machine.unconfirmed:

@@ -94,15 +94,16 @@ class Terms:
         Each is given by its command kind or, if it belongs to a port move, by the name of its step.
         """
         target = workflow.target
+        moves_port = bool(target.port_requests)
         # The keys are in the order of the result. A key is included if its value is truthy.
         wanted = {
-            port_steps.OFF: target.port_requests and target.rented,
+            port_steps.OFF: moves_port and target.rented,  # powers the machine off before its port moves
             BMC_POWER_KIND: target.bmc,
             REBOOT_KIND: self.interrupt and target.has_node and not (target.bmc or target.rented),
             WIPE_KIND: self._wipe_level(workflow),
             IMAGE_KIND: self.image,
             **dict.fromkeys(sorted(target.port_requests), True),
-            port_steps.ON: target.port_requests,
+            port_steps.ON: moves_port,
         }
         return [kind for kind in wanted if wanted[kind]]
 
@@ -147,9 +148,9 @@ class Terms:
         return PlannedCommand(node_id=agent_id, kind=PREPARE_KIND, payload=payload)
 
     def destructive(self, kind: str, workflow: MachineWorkflow, machine: Machine) -> PlannedCommand:
-        """Return one of the commands that `kinds_to_sign` names."""
+        """Build the command for one item of `kinds_to_sign`: a port move, a power switch, a reboot or a disk write."""
         target = workflow.target
-        if kind in target.port_requests:
+        if kind in target.port_requests:  # here `kind` is the name of an HTTP request that moves the switch port
             payload = PortRequest.of(target.port_requests[kind]).payload
             return PlannedCommand(node_id=workflow.agent_id, kind=HTTP_KIND, payload=payload)
         if kind in {port_steps.OFF, port_steps.ON}:
@@ -172,6 +173,11 @@ class Terms:
         if kind == REBOOT_KIND:
             reboot = messages.NodeRebootPayload(reason=f"{self.action} of machine {workflow.name}")
             return PlannedCommand(node_id=target.node_id, kind=kind, payload=reboot)
+        return self._disk_command(kind, workflow, machine)
+
+    def _disk_command(self, kind: str, workflow: MachineWorkflow, machine: Machine) -> PlannedCommand:
+        """Return the ramdisk's command that wipes the disks, or that writes the image to them."""
+        target = workflow.target
         assert machine.hardware is not None, "only an inspected machine is written"
         # The identifiers that the ramdisk must find on its machine before it writes to a disk.
         guard = hardware.guard_of(machine.hardware, workflow_id=workflow.workflow_id, mac_address=target.mac_address)

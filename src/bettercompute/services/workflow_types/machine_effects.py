@@ -122,7 +122,7 @@ class Effects:
         if port_move_advanced and not self.running.removed:
             at_boot = port_steps.may_be_at_boot(self.progress)
             await machines.set_port_at_boot(self.transaction, name=self.running.workflow.name, at_boot=at_boot)
-        if before.step is Step.CONSOLE and self.running.console_id:
+        if before.step is Step.CONSOLE and self.running.console_id:  # the console test is over, so close the console
             await self._cancel([self.running.console_id])
         if isinstance(decision, End):
             await self._record_check(decision)
@@ -226,6 +226,7 @@ class Effects:
             await approvers.release_step(self.transaction, batch_id=self.rollout.rollout_id, command_ids=[held_id])
             self.command_id = held_id
             return
+        # `running.workflow` lacks the network configuration, which the command that writes the image needs.
         [full_workflow] = (await machine_workflows.get(self.transaction, workflow_ids=[workflow.workflow_id])).values()
         await self._send(self.terms.destructive(kind, full_workflow, await self._machine()), within_ms=within_ms)
 
@@ -309,10 +310,10 @@ class Effects:
         await write_offs.remember(self.transaction, machine)  # a tenant's disks, before their inspection is replaced
         await machines.set_hardware(self.transaction, name=machine.name, hardware=self.found)
         running = self.running
-        # `has_rested`: the machine went from off straight into the ramdisk. If this BMC command caused that boot, it
-        # proves that the BMC belongs to the machine. `system_predates_command`: the ramdisk had connected before the
-        # command finished.
-        was_switched_on = bmc_steps.has_rested(running.progress) and running.command_kind == BMC_POWER_KIND
+        # If the machine was off, and its ramdisk connected only after the power command had finished, that command has
+        # caused the boot. This proves that the BMC belongs to the machine.
+        booted_from_power_off = bmc_steps.has_rested(running.progress)
+        was_switched_on = booted_from_power_off and running.command_kind == BMC_POWER_KIND
         if was_switched_on and not running.system_predates_command:
             for command in await commands.get_many(self.transaction, command_ids=[running.command_id or ""]):
                 await bmcs.note_boot(self.transaction, machine.name, command)
@@ -359,12 +360,14 @@ class Effects:
             await self._count_as_erased(read_erasure(erasure).result.namespaces)
 
     async def _count_as_erased(self, namespaces: Sequence[messages.Disk]) -> None:
+        """Store which of the machine's disks are erased now: those of this wipe, and of earlier wipes that count."""
         machine = await self._machine()
         target = self.running.workflow.target
         wiped = await write_offs.note_wipe(self.transaction, machine, target, namespaces=namespaces)
         has_no_system = machine.state is MachineState.WIPED
         # Earlier wipes still count only if no installed system can have run since then and written to the disks.
-        earlier = machine.erased_disks if has_no_system or bmc_steps.has_rested(self.running.progress) else ()
+        booted_from_power_off = bmc_steps.has_rested(self.running.progress)
+        earlier = machine.erased_disks if has_no_system or booted_from_power_off else ()
         erased = [*(disk for disk in earlier if disk not in wiped), *wiped]
         # Without a BMC, a machine restarts into what is left of its system, which may write to the erased disks.
         stays_erased = has_no_system or target.all_disks or target.bmc
@@ -436,7 +439,8 @@ class Effects:
     async def _forget_node(self) -> None:
         if not (node_id := self._old_node_id()):
             return
-        name, tenant = self.running.workflow.name, self.terms.tenant
+        name = self.running.workflow.name
+        tenant = self.terms.tenant
         try:
             await nodes.forget_in(
                 self.context,

@@ -134,11 +134,8 @@ async def cancel_work(context: ServiceContext, transaction: Transaction, *, name
     latest = (await machine_workflows.latest(transaction, names=[name])).get(name)
     # `lock_waiting` waits for the rollout's lock, whatever state the rollout is in.
     rollout = None if latest is None else await rollouts.lock_waiting(transaction, rollout_id=latest.rollout_id)
-    workflow_id, state = "", ""
-    if rollout is not None:
-        found = await rollouts.work_on(transaction, rollout_id=rollout.rollout_id, node_id=name)
-        if found is not None:
-            workflow_id, state, _ = found
+    work = None if rollout is None else await rollouts.work_on(transaction, rollout_id=rollout.rollout_id, node_id=name)
+    workflow_id, state, _ = work or ("", "", None)
     if rollout is None or state not in {WorkflowState.WAITING, WorkflowState.RUNNING}:
         raise refuse(Reason.CONFLICT, f"machine {shown(name)} has no work to cancel")
     if state == WorkflowState.WAITING:
@@ -188,14 +185,10 @@ async def _take(
     terms = await Terms.of(transaction, rollout.rollout_id)
     agents = await machine_workflows.agents(transaction, agent_ids=sorted({item.workflow.agent_id for item in running}))
     reports = {agent_id: AgentReport(agent.report, connected=agent.connected) for agent_id, agent in agents.items()}
-    booting_node_ids = [item.workflow.target.node_id for item in running if item.progress.step is Step.BOOT]
-    may_overwrite_hosts = booting_node_ids and terms.writing_kinds
-    nodes_with_instances = (
-        await machines.hosting(transaction, node_ids=booting_node_ids) if may_overwrite_hosts else set()
-    )
+    nodes_with_instances = await _hosts_about_to_be_overwritten(transaction, terms, running)
     changes: list[Change] = []
     ended: list[EndedNode] = []
-    leases_changed: set[str] = set()
+    agents_to_publish: set[str] = set()
     due = False
     for machine in running:
         if len(changes) + len(ended) == _CHANGES_MAX:
@@ -242,14 +235,20 @@ async def _take(
             data = machine_workflows.progress_data(decision.progress, deadline_ms=deadline_ms) | outcome.data
             changes.append(Change(workflow_id=workflow.workflow_id, data=data, command_id=outcome.command_id))
         if _changes_lease(machine, decision):
-            leases_changed.add(workflow.agent_id)
+            agents_to_publish.add(workflow.agent_id)
     await machine_workflows.update(transaction, rollout, changes)
     await rollouts.end_workflows(transaction, rollout, ended)
-    for agent_id in sorted(leases_changed):
+    for agent_id in sorted(agents_to_publish):
         await _publish_leases(context, transaction, agent_id)
     if changes or ended:
         await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
     return StepsTaken(changed=bool(changes or ended), due=due)
+
+
+async def _hosts_about_to_be_overwritten(queries: Queries, terms: Terms, running: Sequence[RunningMachine]) -> set[str]:
+    """Return the nodes that host instances, among the machines that are booting to have their disks written."""
+    booting = [machine.workflow.target.node_id for machine in running if machine.progress.step is Step.BOOT]
+    return await machines.hosting(queries, node_ids=booting) if booting and terms.writing_kinds else set()
 
 
 async def _observe(
@@ -350,6 +349,7 @@ def _system(machine: RunningMachine) -> System | None:
 
 
 def _command(machine: RunningMachine) -> Command | None:
+    """Return the workflow's last command, with the parts of its result that the steps need, if they can be decoded."""
     if machine.command_state is None:
         return None
     command = Command(
@@ -431,5 +431,6 @@ async def _root_on_array(queries: Queries, node_id: str) -> bool | None:
     found = await _current_inventory(queries, node_id, ["disks"])
     if found is None:
         return None
-    plain = tuple(f"/dev/{disk.name}" for disk in found.disks.disks if not disk.name.startswith(("md", "dm-")))
-    return not any(mount.mount_point == "/" and mount.source.startswith(plain) for mount in found.disks.mounts)
+    # `md` and `dm-` are the devices of software RAID and of the device mapper.
+    single_disks = tuple(f"/dev/{disk.name}" for disk in found.disks.disks if not disk.name.startswith(("md", "dm-")))
+    return not any(mount.mount_point == "/" and mount.source.startswith(single_disks) for mount in found.disks.mounts)

@@ -69,11 +69,8 @@ class SpecWork(Work):
         nodes = await self.choose(transaction, request)
         node_ids = [node.node_id for node in nodes]
         caller = Operator(name=request.asked_by, login=request.login)
-        # The argument `held`, unrelated to a held rollout, is the section that the nodes have already. It is empty
-        # here, so that every unit is checked as new.
-        await check_host_units(
-            context, transaction, spec.host, held=messages.HostSection(), node_ids=node_ids, caller=caller
-        )
+        current_host = messages.HostSection()  # assumed to be empty, so that every unit is checked as new
+        await check_host_units(context, transaction, spec.host, held=current_host, node_ids=node_ids, caller=caller)
         parts = request.parts or tuple(field.name for field, _ in spec.ListFields())
         unchanged = await _nodes_up_to_date(context, transaction, spec, parts=parts, node_ids=node_ids)
         allow = await allow_payload(transaction, approved_values(spec.host))
@@ -111,16 +108,15 @@ class SpecWork(Work):
     async def check_may_resume(self, queries: Queries, rollout: StoredRollout, operator: Operator) -> None:
         """Refuse an operator who may not set the units of `host` that the rollout sets."""
         _, spec = await rollouts.payload_and_spec(queries, rollout_id=rollout.rollout_id)
-        check_unit_rights(messages.NodeSpec.FromString(spec).host, held=messages.HostSection(), caller=operator)
+        current_host = messages.HostSection()  # as in `plan`
+        check_unit_rights(messages.NodeSpec.FromString(spec).host, held=current_host, caller=operator)
 
     async def start(
         self, context: ServiceContext, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
     ) -> list[StartedNode]:
         """Publish the spec sections. A node that already has them also counts as started, so its status is checked."""
         _, spec = await rollouts.payload_and_spec(transaction, rollout_id=rollout.rollout_id)
-        # Take as many nodes as fit into `_STEP_BYTES_MAX`, but at least one.
-        totals = list(accumulate(node.spec_bytes + len(spec) for node in nodes))
-        nodes = nodes[: max(1, bisect(totals, _STEP_BYTES_MAX))]
+        nodes = _nodes_for_one_step(nodes, added_bytes=len(spec))
         edit = partial(_edit_spec, wanted=messages.NodeSpec.FromString(spec), parts=rollout.sections)
         results = await set_specs_in(
             context,
@@ -144,12 +140,19 @@ class SpecWork(Work):
     def snapshot(self, rollout: StoredRollout, node: RunningNode) -> WorkflowSnapshot:
         """Add what the node has reported about the sections."""
         report = messages.StatusReport.FromString(node.report or b"")
+        # Ignore the parts that a newer spec has superseded on this node, unless it has superseded them all.
         parts = parts_left(rollout.sections, node.superseded_parts) or rollout.sections
         section = section_snapshot(report, parts, generation=int(node.data.get("generation", 0)))
         section = replace(section, unchanged=bool(node.data.get("unchanged")))
         if rollout.held and section.reason == TunnelReason.APPROVAL_REQUIRED:
             section = replace(section, failed=False)  # the spec has arrived before its approval
         return replace(super().snapshot(rollout, node), section=section)
+
+
+def _nodes_for_one_step(nodes: Sequence[ReadyNode], *, added_bytes: int) -> Sequence[ReadyNode]:
+    """Return the first nodes whose new specs together fit into `_STEP_BYTES_MAX`, but at least one."""
+    running_totals = list(accumulate(node.spec_bytes + added_bytes for node in nodes))
+    return nodes[: max(1, bisect(running_totals, _STEP_BYTES_MAX))]
 
 
 async def _nodes_up_to_date(

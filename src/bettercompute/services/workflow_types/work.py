@@ -190,9 +190,10 @@ class Work(ABC):
         await selector_keys.check_for_nodes(queries, requirements)
         targets = Targets(node_ids=None, requirements=requirements, nodes_max=ROLLOUT_NODES_MAX)
         try:
+            # `work` is only the name that a refusal gives to the rollout.
             selected = await choose_by_role(queries, targets, roles={node.role for node in plan.nodes}, work="it")
         except Refused as refused:
-            if refused.reason != Reason.NOT_FOUND:
+            if refused.reason != Reason.NOT_FOUND:  # a selector that matches no node is no error here
                 raise
             selected = []
         return frozenset(node.node_id for node in selected) & frozenset(node.node_id for node in plan.nodes)
