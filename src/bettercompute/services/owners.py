@@ -76,7 +76,8 @@ async def check_quota(
 
     `included` is what a shop has sold with the instance. It only changes the refusal's message.
     """
-    if max(more) > 0:
+    adds_anything = max(more) > 0
+    if adds_anything:
         check_spending(customer)
     if customer is not None and quotas.is_limited(customer.quotas, more):
         # Zeroing these fields leaves the networking resources. Their usage needs queries of further tables, so it is
@@ -95,8 +96,10 @@ async def check_quota(
 async def check_known(queries: Queries, owner: str) -> None:
     """Refuse an owner name that was never used, because a mistyped name would otherwise show an empty bill."""
     found = await customers.find(queries, owner)
-    # `was_counted`: the owner has a history in the ledger, or has had an instance or a booking.
-    if not owner or (found is not None and found.name == owner) or await customers.was_counted(queries, owner):
+    has_account = found is not None and found.name == owner
+    if not owner or has_account:
+        return
+    if await customers.was_counted(queries, owner):  # it is in the ledger, or has had an instance or a booking
         return
     if any((await customers.belongings(queries, owner)).values()):
         return

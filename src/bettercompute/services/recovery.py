@@ -116,8 +116,10 @@ class Decision:
 
 async def decisions(queries: Queries, *, at_most: int = LISTED_MAX) -> list[Decision]:
     """Return what is left to decide, in the order in which to do it."""
-    topics, lost_period = await recovery.doubts(queries), await lost_time.get(queries)
-    holds, failover_period = await lost_tail.get_active_holds(queries), await lost_tail.get_unconfirmed_period(queries)
+    topics = await recovery.doubts(queries)
+    lost_period = await lost_time.get(queries)
+    holds = await lost_tail.get_active_holds(queries)
+    failover_period = await lost_tail.get_unconfirmed_period(queries)
     unscanned = [pool.name for pool in await pools.list_all(queries) if pool.unscanned]
     found: list[Decision] = []
     if evidence := await database_rollbacks.list_unconfirmed_evidence(queries):
@@ -127,24 +129,17 @@ async def decisions(queries: Queries, *, at_most: int = LISTED_MAX) -> list[Deci
     found += [_about_pool(name, is_automatic=name in holds.pools) for name in unscanned]
     if lost_period is not None:  # a host can return, and contradict the database, after everything was confirmed
         found += await _about_hosts(queries)
-        found += map(_about_name, await recovery.list_duplicate_names(queries, at_most=at_most))
+        found += map(_about_duplicate_name, await recovery.list_duplicate_names(queries, at_most=at_most))
         found += map(_about_suspension, await recovery.lost_suspensions(queries, at_most=at_most))
     if awaited := await lost_tail.awaited_hosts(queries, holds, at_most=_HOSTS_NAMED_MAX + 1):
-        found.append(_about_awaited(awaited))
+        found.append(_about_awaited_hosts(awaited))
     # Topics that a new timeline holds are settled by the hosts' reports, so they need no decision.
     topics = [topic for topic in topics if topic not in holds.topics]
     if failover_period is not None and Topic.CHANGES not in topics:
         found.append(_about_failover(failover_period))
     found += [await _about_topic(queries, topic, lost_period) for topic in topics]
     found += [
-        Decision(
-            kind="webhook",
-            id=webhook.name,
-            text="It is paused, and may have been removed since the backup.",
-            choices=_choices(
-                {"go on": f"webhooks resume {webhook.name}", "drop it": f"webhooks remove {webhook.name}"}
-            ),
-        )
+        _about_webhook(webhook.name)
         for webhook in await webhooks.list_all(queries)
         if webhook.paused_reason == recovery.WEBHOOKS_PAUSED
     ]
@@ -153,7 +148,7 @@ async def decisions(queries: Queries, *, at_most: int = LISTED_MAX) -> list[Deci
     found += map(_about_machine, await machines.unconfirmed(queries, limit=at_most))
     found += await _about_firewalls(queries, at_most=at_most)
     found += await _about_networks(queries)
-    found += map(_about_version, await lost_time.forgotten_versions(queries))
+    found += map(_about_plan_version, await lost_time.forgotten_versions(queries))
     found += [
         await _about_adopted(queries, adopted, lost_period)
         for adopted in await intervals.open_doubts(queries, page_size=at_most)
@@ -198,8 +193,8 @@ async def confirm(context: ServiceContext, transaction: Transaction, topic: Topi
 async def lift_timeline_restrictions(context: ServiceContext, transaction: Transaction, *, asked_by: str) -> None:
     """Lift the holds that a new PostgreSQL timeline has set, once the hosts have reported or nothing was lost."""
     holds = await lost_tail.get_active_holds(transaction)
-    if reported := await lost_tail.list_resumable_migrations(transaction, holds):
-        await recovery.release(transaction, reported)
+    if migration_ids := await lost_tail.list_resumable_migrations(transaction, holds):
+        await recovery.release(transaction, migration_ids)
     if not await lost_tail.awaited_hosts(transaction, holds, at_most=1):
         await confirm(context, transaction, Topic.HOSTS, asked_by=asked_by)
     if holds.may_be_lossless and await lost_tail.end_holds_if_lossless(transaction):
@@ -290,7 +285,7 @@ async def _about_topic(queries: Queries, topic: Topic, lost: LostTime | None) ->
             first_day, last_day = reclosed_days
             text += f" The days from {first_day} to {last_day} are closed again, perhaps with other lines."
     if topic is Topic.ADDRESSES and (hosts := await recovery.unaccounted_hosts(queries, at_most=_HOSTS_NAMED_MAX + 1)):
-        text += f" No public address is given out while the instances on {_named(hosts)} are unknown."
+        text += f" No public address is given out while the instances on {_abbreviated_list(hosts)} are unknown."
     return Decision(kind="topic", id=topic, text=text, choices=_choices({"when done": f"recovery confirm {topic}"}))
 
 
@@ -323,8 +318,8 @@ def _about_suspected_rollback(hosts: list[str]) -> Decision:
     The suspicion sets no hold by itself, because root on one host could forge the evidence.
     """
     text = (
-        f"The database lacked changes of instances on {_named(hosts)}, and knows of no restore since. If it was rolled "
-        "back, nothing is held: addresses may be sold twice, and open work is repeated."
+        f"The database lacked changes of instances on {_abbreviated_list(hosts)}, and knows of no restore since. "
+        "If it was rolled back, nothing is held: addresses may be sold twice, and open work is repeated."
     )
     commands = {
         "it was rolled back: stop the control plane, and run": "db mark-restored",
@@ -333,10 +328,10 @@ def _about_suspected_rollback(hosts: list[str]) -> Decision:
     return Decision(kind="topic", id=ROLLBACK, text=text, choices=_choices(commands))
 
 
-def _about_awaited(hosts: list[str]) -> Decision:
+def _about_awaited_hosts(hosts: list[str]) -> Decision:
     text = (
-        f"The database may lack the last orders on {_named(hosts)}. New instances, public addresses, shops and "
-        "OpenStack's API wait for their reports, and then go on by themselves."
+        f"The database may lack the last orders on {_abbreviated_list(hosts)}. New instances, public addresses, "
+        "shops and OpenStack's API wait for their reports, and then go on by themselves."
     )
     commands = {
         "it is off for good": f"capacity lost {hosts[0]}",
@@ -360,7 +355,7 @@ async def _about_hosts(queries: Queries) -> list[Decision]:
     ]
 
 
-def _about_name(shared: DuplicateName) -> Decision:
+def _about_duplicate_name(shared: DuplicateName) -> Decision:
     text = (
         f"{len(shared.instance_ids)} instances of {shared.owner or 'no customer'} are named {shared.name}: "
         f"{', '.join(shared.instance_ids)}. A forgotten order may have been repeated. Ask which one is in use."
@@ -384,6 +379,12 @@ def _about_pool(name: str, *, is_automatic: bool) -> Decision:
     text = "Until its storage agents' records are adopted, no disk is made, attached or deleted, and no host is fenced."
     text += " That happens by itself when an agent is connected." if is_automatic else ""
     return Decision(kind="pool", id=name, text=text, choices=_choices({"adopt them": f"pools scan {name}"}))
+
+
+def _about_webhook(name: str) -> Decision:
+    text = "It is paused, and may have been removed since the backup."
+    choices = _choices({"go on": f"webhooks resume {name}", "drop it": f"webhooks remove {name}"})
+    return Decision(kind="webhook", id=name, text=text, choices=choices)
 
 
 def _describe_work(work: WaitingWork) -> str:
@@ -432,16 +433,15 @@ async def _about_firewalls(queries: Queries, *, at_most: int) -> list[Decision]:
         for instance in await instances.get_many(queries, [difference.instance_id for difference in differing])
     }
     found = []
-    for firewall_id, instance_id, stored_ms in differing:
+    for firewall_id, instance_id, stored_version_ms in differing:
         member = members.get(instance_id)
         if member is None or (copy := find_copy(member.entry, firewall_id)) is None:
             continue  # it has just been detached
         spec = member.entry
-        # `copy` is the firewall's rules in the instance's spec. `stored_ms` is when the database's rules were changed,
-        # or None if the database has no such firewall.
-        if stored_ms is None:
+        # Compare the database's version of the rules, if it has any, with the copy in the instance's spec.
+        if stored_version_ms is None:
             fault = "is forgotten"
-        elif stored_ms < copy.changed_at_ms:
+        elif stored_version_ms < copy.changed_at_ms:
             fault = "is outdated"
         else:
             fault = "has a member with older rules"
@@ -486,7 +486,7 @@ async def _about_networks(queries: Queries) -> list[Decision]:
     return found
 
 
-def _about_version(forgotten: ForgottenVersion) -> Decision:
+def _about_plan_version(forgotten: ForgottenVersion) -> Decision:
     """Return the decision about a version of a plan that instances have, but that the restore has lost."""
     problem = describe_unpriced_instances(forgotten)
     base = "the version on sale" if forgotten.is_on_sale else "the defaults"
@@ -527,5 +527,5 @@ def _choices(commands: dict[str, str]) -> tuple[Choice, ...]:
     return tuple(Choice(label=label, command=f"better-compute {command}") for label, command in commands.items())
 
 
-def _named(hosts: list[str]) -> str:
+def _abbreviated_list(hosts: list[str]) -> str:
     return ", ".join(hosts[:_HOSTS_NAMED_MAX]) + (" and more" if len(hosts) > _HOSTS_NAMED_MAX else "")

@@ -118,7 +118,8 @@ async def check_platforms(queries: Queries, *, version: str, node_ids: Sequence[
     """Refuse a version that has no release for the platform of one of these nodes."""
     available = await of_version(queries, version)
     platforms = await platforms_of(queries, node_ids)
-    if lacking := min(set(platforms.values()) - set(available), default=None):
+    missing_platforms = set(platforms.values()) - set(available)
+    if lacking := min(missing_platforms, default=None):  # the refusal names only one
         names = [node_id for node_id, platform in platforms.items() if platform == lacking]
         raise refuse(
             Reason.NOT_FOUND,

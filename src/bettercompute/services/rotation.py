@@ -107,7 +107,7 @@ class RotationService:
         self._require_private_key(purpose, key_sha256)
 
         async def next_keys(transaction: Transaction, keys: Sequence[TrustedKey]) -> tuple[TrustedKey, ...]:
-            self._require_companion(keys, key_sha256)
+            self._require_join_encryption_key(keys, key_sha256)
             dependents = await _switch_blockers(transaction, keys, purpose, excepted)
             return rotation.switch(keys, purpose, key_sha256=key_sha256, dependents=dependents)
 
@@ -180,7 +180,7 @@ class RotationService:
         )
         await audit.record(transaction, entry)
 
-    def _require_companion(self, keys: Sequence[TrustedKey], key_sha256: str) -> None:
+    def _require_join_encryption_key(self, keys: Sequence[TrustedKey], key_sha256: str) -> None:
         """Refuse to switch to a join signing key without its encryption key."""
         for key in keys:
             if key.key_sha256 == key_sha256 and key.companion_der:
@@ -214,6 +214,7 @@ def _not_in_folder(purpose: Purpose, key_sha256: str) -> Refused:
 async def _switch_blockers(
     transaction: Transaction, keys: Sequence[TrustedKey], purpose: Purpose, excepted: Sequence[str]
 ) -> Dependents:
+    """Return the nodes and gateways that do not trust the prepared key yet."""
     prepared = in_stage(keys, purpose, KeyStage.NEXT)
     if not prepared:
         return Dependents()
@@ -228,6 +229,7 @@ async def _switch_blockers(
 async def _retire_blockers(
     transaction: Transaction, keys: Sequence[TrustedKey], purpose: Purpose, excepted: Sequence[str]
 ) -> Dependents:
+    """Return what still depends on the replaced key."""
     now_ms = await server_time_ms(transaction)
     replaced = in_stage(keys, purpose, KeyStage.PREVIOUS)
     if not replaced:
@@ -239,11 +241,11 @@ async def _retire_blockers(
     gateways = tokens = NONE_BEHIND
     if purpose is Purpose.SERVING_CA:
         gateways = await stored_trust.gateways_serving_under(transaction, keys=previous_sha256s)
-    if purpose is not Purpose.NODE_CA:
+    if purpose in (Purpose.SERVING_CA, Purpose.JOIN_SIGNING):
         # Unexpired join tokens that pin only the old key block its retirement. A token pins every serving CA that is
         # trusted when it is made, so the bundle version decides. It pins only the current join keys, so for those the
         # time of the switch decides.
-        version = _current_version(keys, purpose) if purpose is Purpose.SERVING_CA else 0
+        version = _first_version_with_current_key(keys, purpose) if purpose is Purpose.SERVING_CA else 0
         tokens = await stored_trust.tokens_before(transaction, version=version, moment_ms=_switched_at_ms(replaced))
     behind = await _blocking_nodes(transaction, keys, RotationStep.RETIRE, purpose, excepted)
     return Dependents(behind=behind, gateways=gateways, tokens=tokens, now_ms=now_ms)
@@ -256,6 +258,7 @@ async def _left_behind(
     purpose: Purpose,
     excepted: Sequence[str],
 ) -> tuple[str, ...]:
+    """Return the excepted nodes that would otherwise have blocked the step."""
     if not excepted:
         return ()
     return (await _blocking_nodes(transaction, keys, step, purpose, excepted, of_excepted=True)).names
@@ -291,11 +294,12 @@ async def _blocking_nodes(
         return await stored_trust.issued_before(
             transaction, moment_ms=_switched_at_ms(replaced), grace_ms=grace_ms, **node_filter
         )
-    version = _current_version(keys, purpose)
+    # For a serving CA or a join key, wait for each node that may still return and lacks the current key.
+    version = _first_version_with_current_key(keys, purpose)
     return await stored_trust.returning_behind(transaction, version=version, grace_ms=grace_ms, **node_filter)
 
 
-def _current_version(keys: Sequence[TrustedKey], purpose: Purpose) -> int:
+def _first_version_with_current_key(keys: Sequence[TrustedKey], purpose: Purpose) -> int:
     """Return the first version of the trust bundle that contained the current key."""
     return max(key.first_version for key in in_stage(keys, purpose, KeyStage.CURRENT))
 

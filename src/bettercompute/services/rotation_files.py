@@ -66,11 +66,11 @@ def rename_to_match_database(
     if _pair_sha256(folder, main + NEXT_SUFFIX) in current:  # the database is ahead
         put_in_place(folder, purpose)
     elif _pair_sha256(folder, main + PREVIOUS_SUFFIX) in current and before is not RotationStep.RETIRE:
-        _shift(folder, purpose, source=PREVIOUS_SUFFIX, spare=NEXT_SUFFIX)  # undoes the switch that was lost
+        _shift(folder, purpose, incoming_suffix=PREVIOUS_SUFFIX, outgoing_suffix=NEXT_SUFFIX)  # undoes the lost switch
     if before is RotationStep.PREPARE:
         # The last rotation must be finished, because `prepare` rewrites NAME.pem without the previous CA.
         rotation.require_finished(purpose, stages)
-        if current and (own := _pair_sha256(folder, main)) and own not in stages:
+        if current and (in_folder := _pair_sha256(folder, main)) and in_folder not in stages:
             problem = f"the database does not know {folder.path(main)}, and this folder lacks the {purpose} in use"
             raise refuse(Reason.CONFLICT, f"{problem}: restore both from the same backup")
 
@@ -102,7 +102,7 @@ def next_key_sha256(folder: KeyFolder, purpose: Purpose) -> str:
 def put_in_place(folder: KeyFolder, purpose: Purpose) -> None:
     """After the switch, rename NAME to NAME-previous and NAME-next to NAME."""
     if _pair_sha256(folder, NAMES[purpose][0] + NEXT_SUFFIX):
-        _shift(folder, purpose, source=NEXT_SUFFIX, spare=PREVIOUS_SUFFIX)
+        _shift(folder, purpose, incoming_suffix=NEXT_SUFFIX, outgoing_suffix=PREVIOUS_SUFFIX)
 
 
 def files_set_aside(folder: KeyFolder) -> list[str]:
@@ -143,16 +143,20 @@ def _pair_sha256(folder: KeyFolder, stem: str) -> str | None:
     return _file_key_sha256(folder, f"{stem}.pem") or _file_key_sha256(folder, f"{stem}.key")
 
 
-def _shift(folder: KeyFolder, purpose: Purpose, *, source: str, spare: str) -> None:
-    """Rename NAME to NAME+`spare`, and NAME+`source` to NAME. Both parameters are suffixes such as `-next`."""
+def _shift(folder: KeyFolder, purpose: Purpose, *, incoming_suffix: str, outgoing_suffix: str) -> None:
+    """Rename NAME to NAME+`outgoing_suffix`, and NAME+`incoming_suffix` to NAME."""
     for name in reversed(NAMES[purpose]):
-        if (new_sha256 := _pair_sha256(folder, name + source)) is None:
+        if (new_sha256 := _pair_sha256(folder, name + incoming_suffix)) is None:
             continue
         for extension in ("key", "pem"):
             if extension == "pem" and purpose in LISTED:
-                _shift_list(folder, purpose, new_sha256, source=source, spare=spare)
+                _shift_list(
+                    folder, purpose, new_sha256, incoming_suffix=incoming_suffix, outgoing_suffix=outgoing_suffix
+                )
                 continue
-            current, incoming, outgoing = (f"{name}{suffix}.{extension}" for suffix in ("", source, spare))
+            current = f"{name}.{extension}"
+            incoming = f"{name}{incoming_suffix}.{extension}"
+            outgoing = f"{name}{outgoing_suffix}.{extension}"
             # Move the old file away even if its replacement is offline. Otherwise the .key and the .pem would not
             # match.
             if folder.has(current) and _file_key_sha256(folder, current) != new_sha256:
@@ -242,19 +246,21 @@ def _write_list(folder: KeyFolder, purpose: Purpose, *, in_use: x509.Certificate
     folder.write_list(purpose, _pem(in_use) + _pem(other))
 
 
-def _shift_list(folder: KeyFolder, purpose: Purpose, new_sha256: str, *, source: str, spare: str) -> None:
+def _shift_list(
+    folder: KeyFolder, purpose: Purpose, new_sha256: str, *, incoming_suffix: str, outgoing_suffix: str
+) -> None:
     """Like `_shift`, for a NAME.pem that lists two CAs: put the incoming CA first and the outgoing one second."""
     listed = folder.certificates(purpose)
     # If the incoming certificate's own file is lost, use its copy in the list.
     copies = [certificate for certificate in listed if certificates.spki_sha256(certificate) == new_sha256]
-    is_lost = _file_key_sha256(folder, f"{purpose}{source}.pem") is None
+    is_lost = _file_key_sha256(folder, f"{purpose}{incoming_suffix}.pem") is None
     old = listed[0]
-    new = copies[0] if copies and is_lost else folder.certificate(purpose + source)
-    if old.public_key() != new.public_key():
-        _set_aside(folder, f"{purpose}{spare}.pem", unless=_pem(old))
-        folder.write_list(purpose + spare, _pem(old))
+    new = copies[0] if copies and is_lost else folder.certificate(purpose + incoming_suffix)
+    if old.public_key() != new.public_key():  # they are equal if an interrupted attempt has rewritten the list
+        _set_aside(folder, f"{purpose}{outgoing_suffix}.pem", unless=_pem(old))
+        folder.write_list(purpose + outgoing_suffix, _pem(old))
         _write_list(folder, purpose, in_use=new, other=old)
-    folder.remove(f"{purpose}{source}.pem")
+    folder.remove(f"{purpose}{incoming_suffix}.pem")
 
 
 def _pem(certificate: x509.Certificate) -> bytes:

@@ -30,7 +30,7 @@ async def add(
 
     Without a name, it is named after its comment, or else after its type and data.
     """
-    line, key = _read(text)
+    line, key = _parse_one_key(text)
     entries.check_owner(owner)
     if name:
         entries.check_key_name(name)
@@ -40,7 +40,9 @@ async def add(
         other.name: other
         for other in await saved_keys.page(transaction, owner=owner, after="", page_size=MAX_SAVED_SSH_KEYS)
     }
-    name = name or _default_name(key, taken={other.name for other in others.values() if other.public_key != line})
+    # This key's own name does not count as taken, so that a repeated request finds the key that it has saved.
+    names_of_other_keys = {other.name for other in others.values() if other.public_key != line}
+    name = name or _default_name(key, taken=names_of_other_keys)
     if (namesake := others.get(name)) is not None:
         if _without_comment(namesake.public_key) == _without_comment(line):
             return namesake
@@ -105,7 +107,7 @@ async def set_spec_keys(
     entry.ssh_key_names[:] = dict.fromkeys(names)
 
 
-def _read(text: str) -> tuple[str, PublicKey]:
+def _parse_one_key(text: str) -> tuple[str, PublicKey]:
     try:
         # `never` is the verb in the error about a private key: "it was not stored".
         lines = list(dict.fromkeys(ssh_keys.parse(text, never="stored")))
@@ -137,7 +139,8 @@ def _default_name(key: PublicKey, *, taken: set[str]) -> str:
         return key.comment
     digest = "".join(filter(str.isalnum, key.fingerprint.removeprefix("SHA256:")))
     # The short key type and the start of the fingerprint, such as `ed25519-Ab3dEf9h`.
-    return f"{key.type.removeprefix('ssh-').partition('-')[0][:16]}-{digest[:8]}"
+    short_type = key.type.removeprefix("ssh-").partition("-")[0]
+    return f"{short_type[:16]}-{digest[:8]}"
 
 
 async def _record(context: ServiceContext, queries: Queries, key: SavedKey, *, actor: str, action: str) -> None:

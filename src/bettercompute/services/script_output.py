@@ -122,7 +122,7 @@ class OutputReader:
         scripts.check_script_access(KINDS[command.kind], caller)
         if command.state not in TERMINAL:
             raise refuse(Reason.CONFLICT, "the script has not ended: `commands show` prints its latest output")
-        if not command.result:
+        if not command.result:  # only the live output is left, which is served as stdout
             if not partial:
                 raise refuse(
                     Reason.CONFLICT,
@@ -136,7 +136,8 @@ class OutputReader:
         result = decode_message(messages.ScriptResult, command.result or b"", limit=MAX_COMMAND_BODY_BYTES)
         output = result.stderr if stderr else result.stdout
         stream = OutputStream(command=command, stderr=stderr, output=output, asked_by=caller.name)
-        if not partial and stream.size_bytes < output.dropped_bytes + len(output.data):
+        written_bytes = output.dropped_bytes + len(output.data)
+        if not partial and stream.size_bytes < written_bytes:
             raise refuse(Reason.CONFLICT, _why_incomplete(stream))
         return stream
 
@@ -148,12 +149,13 @@ class OutputReader:
             yield stream.output.data[from_offset:to_offset]
             return
         end_number = min(len(stream.output.piece_sha256), math.ceil(to_offset / OUTPUT_PIECE_BYTES))
-        download = self._begin(stream, from_offset // OUTPUT_PIECE_BYTES)
+        download = self._resume_or_begin(stream, from_offset // OUTPUT_PIECE_BYTES)
         chunks = download.chunks
         # Only the first chunk has a timeout: once the response has begun, we cannot tell the client to retry.
         wait_s: float | None = CHUNK_WAIT_MS / 1000
         try:
             while (number := download.first_number) < end_number:
+                # Request this chunk and the next ones, except those that are on their way already.
                 for ahead in range(number + len(chunks), min(number + CHUNKS_AHEAD, end_number)):
                     chunks.append(asyncio.create_task(self._fetch_chunk(stream, ahead, download)))
                     chunks[-1].add_done_callback(_mark_retrieved)
@@ -161,18 +163,20 @@ class OutputReader:
                 if not chunks[0].done():
                     message = f"{stream.name} is on its way from the node, whose link is slow: ask again"
                     raise Unavailable(message, reason=OUTPUT_IN_TRANSIT)
-                data, offset = chunks[0].result(), number * OUTPUT_PIECE_BYTES
+                data = chunks[0].result()
+                chunk_offset = number * OUTPUT_PIECE_BYTES
                 chunks.popleft()
                 download.first_number = number + 1
                 wait_s = None
-                yield data[max(0, from_offset - offset) : to_offset - offset]
+                yield data[max(0, from_offset - chunk_offset) : to_offset - chunk_offset]
         finally:
-            if chunks and not chunks[0].done():
+            is_chunk_in_transit = bool(chunks) and not chunks[0].done()
+            if is_chunk_in_transit:
                 download.parked = asyncio.get_running_loop().call_later(_PARKED_S, self._abandon, download)
             else:
                 self._abandon(download)
 
-    def _begin(self, stream: OutputStream, number: int) -> _Download:
+    def _resume_or_begin(self, stream: OutputStream, number: int) -> _Download:
         """Return the download that is parked at this chunk, or a new one."""
         place = (stream.command.command_id, stream.stderr, number)
         for download in self._downloads:
@@ -190,7 +194,7 @@ class OutputReader:
         return self._downloads[-1]
 
     def _abandon(self, download: _Download) -> None:
-        """Stop counting a download against the limit.
+        """Give a download up. It counts against the limit until its chunks have arrived or failed.
 
         Its chunk tasks are not cancelled, because each must still delete its command.
         """
@@ -232,7 +236,7 @@ class OutputReader:
         what = f"{stream.name} is kept on the node"
         if not await self._is_connected(stream.command.node_id):
             raise Unavailable(f"{what}, which is not connected: ask again when it is", reason=NODE_AWAY)
-        answer = await self._answer(await self._request_chunk(stream, number), download)
+        answer = await self._await_result(await self._request_chunk(stream, number), download)
         if answer is None or answer.state is CommandState.EXPIRED:
             raise Unavailable(f"{what}, which did not send it: ask again", reason=NODE_AWAY)
         if answer.state is not CommandState.SUCCEEDED:
@@ -271,7 +275,7 @@ class OutputReader:
             await commands.enqueue(transaction, [replace(command, batch_id=None)])
         return command_id
 
-    async def _answer(self, command_id: str, download: _Download) -> Command | None:
+    async def _await_result(self, command_id: str, download: _Download) -> Command | None:
         """Wait for a command to finish, delete it from the database, and return it. Return None on a timeout.
 
         The deadline is extended while the node is connected. A node with a stalled link soon disconnects.

@@ -80,6 +80,7 @@ async def attach(
         found = next(iter(await stored.named(queries, name, owner=entry.owner)), None)
         id_or_name = name if found is None else found.firewall_id
         previous_copy = next((copy for copy in had if id_or_name in (copy.firewall_id, copy.name)), None)
+        # Keep a copy that is up to date, or whose firewall or version a restored database has lost.
         if previous_copy is not None and (found is None or previous_copy.changed_at_ms >= found.changed_at_ms):
             copies.append(previous_copy)
             continue
@@ -108,7 +109,8 @@ async def update_outdated_copies(queries: Queries, spec: messages.InstanceSpec) 
 
 async def update_rules_to_keep(queries: Queries, spec: messages.InstanceSpec, settings: Settings) -> None:
     """Call `update_outdated_copies` if these settings will make the firewalls' rules the instance's own."""
-    if settings.firewalls is not None and not settings.firewalls and settings.allow is None:
+    detaches_all = settings.firewalls is not None and not settings.firewalls  # None leaves the firewalls as they are
+    if detaches_all and settings.allow is None:
         await update_outdated_copies(queries, spec)
 
 
@@ -142,10 +144,9 @@ def build_updated_member_spec(
     # As after any change, a guest that has turned itself off counts as stopped.
     state = messages.INSTANCE_STATE_STOPPED if held.state is State.OFF else held.entry.state
     spec = handover.later(held.entry, now_ms=now_ms, state=state)
-    firewalls.update_firewall_copies(
-        spec, firewall, *(other for other in others if firewalls.has_outdated_copy(spec, other))
-    )
-    if spec.HasField("move"):
+    newer_others = [other for other in others if firewalls.has_outdated_copy(spec, other)]
+    firewalls.update_firewall_copies(spec, firewall, *newer_others)
+    if spec.HasField("move"):  # a live migration is under way
         _check_may_abort_migration(held, firewall)
         spec.move.cancelled = True  # the new host has the old rules, so it must not get the guest
     return spec
@@ -160,8 +161,8 @@ async def write(asker: Asker, transaction: Transaction, edits: Sequence[Edit], *
     # `CANNOT_WAIT` skips the checks for an unfinished import, a running workflow and the size of the spec.
     asker = editing.make_system_caller(asker.context, asker.name, why=asker.why, overrules=guards.CANNOT_WAIT)
     for held, spec in edits:
-        cancels = spec.move.cancelled and not held.entry.move.cancelled
-        if cancels and (workflow := await instance_workflows.running(transaction, held.instance_id)):
+        cancels_migration = spec.move.cancelled and not held.entry.move.cancelled
+        if cancels_migration and (workflow := await instance_workflows.running(transaction, held.instance_id)):
             message = f"{asker.name} has removed a rule of firewall {firewall.name}, which cancels a live migration"
             data = replace(MoveData.of(workflow.data), reason=CANCELLED, message=message)
             await instance_workflows.update(transaction, workflow.with_data(data))

@@ -30,6 +30,8 @@ __all__: list[str] = []
 HOST_BYTES_MAX: Final = 1 << 20
 """A quarter of a host's spec, and about 50,000 addresses."""
 _CHANGES_PER_STEP: Final = 500
+_FIRST_NIC: Final = ""
+"""Stands for an instance's first NIC among the ids of its private networks."""
 
 
 async def check_exist(queries: Queries, names: Collection[str], *, owner: str) -> None:
@@ -59,15 +61,15 @@ async def add_members_to_host_spec(section: messages.InstancesSection, queries: 
     Return a message for each firewall whose addresses do not fit.
     """
     owners = sorted({spec.owner for spec in section.instances if firewalls.source_firewall_names(spec)})
-    needed = {
+    sources_by_owner = {
         owner: await _build_sources(queries, [spec for spec in section.instances if spec.owner == owner], owner=owner)
         for owner in owners
     }
-    sizes = {owner: sum(source.ByteSize() for source in sources) for owner, sources in needed.items()}
+    sizes = {owner: sum(source.ByteSize() for source in sources) for owner, sources in sources_by_owner.items()}
     free_bytes, problems = HOST_BYTES_MAX, []
     # The customer who needs the most comes last, and so cannot crowd out the others.
     smallest_first = sorted(owners, key=sizes.__getitem__)
-    for source in (source for owner in smallest_first for source in needed[owner]):
+    for source in (source for owner in smallest_first for source in sources_by_owner[owner]):
         if source.ByteSize() <= free_bytes:
             free_bytes -= source.ByteSize()
             section.firewall_sources.append(source)
@@ -89,11 +91,11 @@ async def _build_sources(
     queries: Queries, specs: Sequence[messages.InstanceSpec], *, owner: str
 ) -> list[messages.FirewallSource]:
     """Return the member addresses of the firewalls that one owner's instances on a host name in their rules."""
-    # The allowed prefixes, by firewall name and then by private network id. The empty id stands for the first NIC.
+    # The allowed prefixes, by firewall name and then by private network id.
     allowed: dict[str, dict[str, set[str]]] = defaultdict(dict)
     for spec in specs:
         for name in firewalls.source_firewall_names(spec):
-            for network_id in ("", *(nic.network_id for nic in spec.private_cards if nic.filtered)):
+            for network_id in (_FIRST_NIC, *(nic.network_id for nic in spec.private_cards if nic.filtered)):
                 allowed[name][network_id] = set()
     # Allow an address behind NAT only on its own host. On another host, the same address belongs to a different sender.
     local_addresses = {
@@ -103,7 +105,7 @@ async def _build_sources(
     for member in await stored.members(queries, allowed, owner=owner):
         for network_id, prefixes in allowed[member.firewall].items():
             prefixes.update(member.prefixes.get(network_id, ()))
-        allowed[member.firewall][""].update(local_addresses.get(member.instance_id, ()))
+        allowed[member.firewall][_FIRST_NIC].update(local_addresses.get(member.instance_id, ()))
     return [
         messages.FirewallSource(owner=owner, name=name, network_id=network_id, prefixes=sorted(prefixes))
         for name, networks in sorted(allowed.items())

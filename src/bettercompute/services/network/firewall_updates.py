@@ -5,8 +5,7 @@ Otherwise the instances controller writes the members on a few hosts in each run
 whole update. Neither a dispatch pause nor a token's revocation stops an accepted update, because the members would be
 left with different rules.
 
-A *member* is an instance to which the firewall is attached; its spec has a *copy* of one version of the rules. A host's
-*weight* is the size in bytes of all its instances' specs, which is limited.
+A *member* is an instance to which the firewall is attached; its spec has a *copy* of one version of the rules.
 """
 
 from __future__ import annotations
@@ -45,10 +44,15 @@ _RESERVE_FOR_REMOVALS_BYTES: Final = guards.RESERVED_FOR_ACCESS_BYTES // 2
 
 
 class _Planner:
-    """Builds the next specs of members, and counts the bytes that these add to their hosts' weights."""
+    """Builds the next specs of members, and counts their growth against the size limit of each host's spec."""
 
-    def __init__(self, firewall: Firewall, others: Sequence[Firewall], weights: dict[str, int], *, now_ms: int) -> None:
-        self._firewall, self._others, self._weights, self._now_ms = firewall, others, weights, now_ms
+    def __init__(
+        self, firewall: Firewall, others: Sequence[Firewall], bytes_by_host: dict[str, int], *, now_ms: int
+    ) -> None:
+        self._firewall = firewall
+        self._other_firewalls = others
+        self._bytes_by_host = bytes_by_host
+        self._now_ms = now_ms
 
     @classmethod
     async def read(cls, queries: Queries, firewall: Firewall, members: Sequence[Instance]) -> _Planner:
@@ -56,22 +60,24 @@ class _Planner:
         # exceed the limit of rules.
         other_ids = {key for member in members for key in firewalls.memberships(member.entry)} - {firewall.firewall_id}
         others = await stored.get_many(queries, sorted(other_ids), owner=firewall.owner)
-        weights = await instances.weights_of_hosts(queries, sorted({member.node_id for member in members}))
-        return cls(firewall, others, weights, now_ms=await controller_runs.now_ms(queries))
+        bytes_by_host = await instances.weights_of_hosts(queries, sorted({member.node_id for member in members}))
+        return cls(firewall, others, bytes_by_host, now_ms=await controller_runs.now_ms(queries))
 
     def edit(self, held: Instance, *, from_reserve_bytes: int = 0) -> Edit:
         """Return a member's next spec, or refuse if it cannot take it."""
-        spec = firewall_members.build_updated_member_spec(held, self._firewall, self._others, now_ms=self._now_ms)
+        spec = firewall_members.build_updated_member_spec(
+            held, self._firewall, self._other_firewalls, now_ms=self._now_ms
+        )
         added = max(0, spec.ByteSize() - held.entry.ByteSize())
         bytes_max = sections.HOST_BYTES_MAX - guards.RESERVED_FOR_ACCESS_BYTES + from_reserve_bytes
-        if added and self._weights[held.node_id] + added > bytes_max:
+        if added and self._bytes_by_host[held.node_id] + added > bytes_max:
             raise conflict(
                 Code.LIMIT_REACHED,
                 f"the spec of node {held.node_id}, which has instance {spec.name}, holds no more rules",
                 "use fewer rules, or migrate some of its instances",
                 for_customer=f"instance {spec.name} can get no more rules: use fewer, or {ASK_PROVIDER}",
             )
-        self._weights[held.node_id] += added
+        self._bytes_by_host[held.node_id] += added
         return Edit(held, spec)
 
     def edit_accepted(self, held: Instance) -> Edit:
@@ -84,6 +90,7 @@ class _Planner:
             return self.edit(held)
         with contextlib.suppress(Refused):
             return self.edit(held, from_reserve_bytes=_RESERVE_FOR_REMOVALS_BYTES)
+        # Even the reserve is too small for the added rules, so only close the removed ones.
         remaining = firewalls.without_removed_rules(copy, self._firewall)
         return Edit(held, firewall_members.build_updated_member_spec(held, remaining, (), now_ms=self._now_ms))
 
@@ -96,7 +103,8 @@ async def check(queries: Queries, firewall: Firewall, members: Sequence[Instance
     planner = await _Planner.read(queries, firewall, members)
     changes = []
     for count, member in enumerate(members, start=1):
-        change = inbound.change_of(member.entry, planner.edit(member).entry)
+        next_spec = planner.edit(member).entry  # refuses if the member cannot take the version
+        change = inbound.change_of(member.entry, next_spec)
         if set(change.before.open) != set(change.after.open) or change.before.published != change.after.published:
             changes.append(change)
         if count % _CHECKED_AT_ONCE == 0:
@@ -135,15 +143,15 @@ async def take_step(context: ServiceContext, transaction: Transaction, firewall_
     node_ids = list(dict.fromkeys(host_by_due_member.values()))[:HOSTS_PER_STEP]
     await capacity.lock(transaction, node_ids=node_ids)
     if (update := await stored.update_of(transaction, firewall_id)) is None:
-        return
+        return  # the update has ended meanwhile
     due = await instances.get_many(transaction, list(host_by_due_member))
     members = [member for member in due if member.node_id in node_ids]
     planner = await _Planner.read(transaction, update.firewall, members)
     edits = []
     for member in members:
-        # `member.outdated`: its host has not reported since a database restore. A new spec would then override
-        # changes that the host has yet to report.
-        if firewalls.has_outdated_copy(member.entry, update.firewall) and not member.outdated:
+        # After a database restore, a new spec would override changes that the member's host has yet to report.
+        awaits_host_report = member.outdated
+        if firewalls.has_outdated_copy(member.entry, update.firewall) and not awaits_host_report:
             with contextlib.suppress(Refused):  # a live migration has begun since the request, or the host is full
                 edits.append(planner.edit_accepted(member))
     caller = Asker(context=context, name=update.asked_by, why=update.why)
@@ -152,5 +160,5 @@ async def take_step(context: ServiceContext, transaction: Transaction, firewall_
         await stored.postpone_members(transaction, firewall_id, sorted(skipped), after_ms=RETRY_MS)
     if host_by_due_member:
         await stored.continue_update(transaction, firewall_id)
-    else:
+    else:  # the store keeps the update while postponed members still lack the version
         await stored.end_update(transaction, update.firewall)

@@ -48,7 +48,8 @@ async def find(queries: Queries, text: str, *, owner: str | None) -> Firewall:
         return found[0]
     # Do not answer `not-found` for a firewall that a restore has lost: an API client would create a replacement,
     # although its instances still have the original.
-    if not await stored.named(queries, text.lower(), owner=None) and await stored.members(queries, text, owner=owner):
+    exists_for_any_owner = bool(await stored.named(queries, text.lower(), owner=None))
+    if not exists_for_any_owner and await stored.members(queries, text, owner=owner):
         raise _forgotten_error(text)
     raise firewall_members.not_found_error(text, owner=owner)
 
@@ -63,7 +64,7 @@ async def check_complete(queries: Queries, *, owner: str | None) -> None:
 
 async def add(asker: Asker, transaction: Transaction, wanted: Change, *, owner: str) -> Firewall:
     """Store a firewall as `wanted` describes it. Without a name, it gets one that is derived from its title."""
-    owner = asker.owner or owner
+    owner = asker.owner or owner  # a caller that is bound to a customer cannot choose another
     entries.check_owner(owner)
     await owners.admit(transaction, owner)  # locks the customer, and refuses a suspended or removed one
     now_ms = await stored.lock(transaction, owner)
@@ -142,7 +143,8 @@ async def recover(
     before = known or Firewall(firewall_id=firewall_id, owner=owner, name="", created_at_ms=now_ms)
     copies = (copy for member in members if (copy := firewalls.find_copy(member.entry, firewall_id)))
     newest = max([before.copy, *copies], key=lambda copy: copy.changed_at_ms)
-    wanted = Change(name=name or newest.name, title=newest.title, rules=[(text, None) for text in newest.allow])
+    rules_without_descriptions = [(text, None) for text in newest.allow]
+    wanted = Change(name=name or newest.name, title=newest.title, rules=rules_without_descriptions)
     # Take the outbound rules from the newest copy too, and keep the descriptions that the database knows.
     before = replace(before, outbound={text: before.outbound.get(text, "") for text in firewalls.outbound_of(newest)})
     # Never take the version from a host: it could report the highest possible one, which no later change could exceed.
@@ -198,10 +200,16 @@ async def _check_hosts_can_filter(queries: Queries, firewall: Firewall, members:
     if rules.needs_rule_protocols_capability(
         messages.NetworkPolicy(ingress=rules.ingress(copy.allow), egress=rules.ingress(copy.allow_out))
     ):
-        # Refuse if a host lacks the capability. One member stands for each host.
         missing_requirement = "filters neither by protocol number nor by ICMP type"
-        for member in {member.node_id: member for member in members}.values():
-            await relocation.check_claims(queries, member, capabilities.INSTANCE_RULE_PROTOCOLS, missing_requirement)
+        await _check_hosts_have_capability(queries, members, capabilities.INSTANCE_RULE_PROTOCOLS, missing_requirement)
+
+
+async def _check_hosts_have_capability(
+    queries: Queries, members: Sequence[Instance], capability: str, missing_requirement: str
+) -> None:
+    one_member_by_host = {member.node_id: member for member in members}
+    for member in one_member_by_host.values():
+        await relocation.check_claims(queries, member, capability, missing_requirement)
 
 
 async def _check_sources(queries: Queries, members: Sequence[Instance], *, before: Firewall, after: Firewall) -> None:
@@ -213,15 +221,16 @@ async def _check_sources(queries: Queries, members: Sequence[Instance], *, befor
     if added := after.sources - before.sources:
         await firewall_sources.check_exist(queries, added - {after.name}, owner=after.owner)
         missing_requirement = "takes no rule that names a firewall"
-        for member in {member.node_id: member for member in members}.values():
-            await relocation.check_claims(queries, member, capabilities.INSTANCE_FIREWALL_SOURCES, missing_requirement)
+        await _check_hosts_have_capability(
+            queries, members, capabilities.INSTANCE_FIREWALL_SOURCES, missing_requirement
+        )
 
 
 async def _check_hosts_have_reported(queries: Queries) -> None:
     """Refuse while a host may have members or newer specs that a restored database has forgotten."""
     topic = recovery.Topic.CHANGES
-    # `doubts` lists the topics that nobody has confirmed since the last restore.
-    if topic in await recovery.doubts(queries) and await recovery.unaccounted_hosts(queries, at_most=1, topic=topic):
+    is_unconfirmed_since_restore = topic in await recovery.doubts(queries)
+    if is_unconfirmed_since_restore and await recovery.unaccounted_hosts(queries, at_most=1, topic=topic):
         problem = "the database was restored, and some hosts have not reported the firewalls of their instances"
         fix = "wait for them, or let an admin see `better-compute recovery list`"
         raise conflict(Code.DATABASE_RESTORED, problem, fix)
@@ -239,9 +248,9 @@ def _newest_version_ms(members: Sequence[Instance], firewall_id: str) -> int:
 def _audit_values(firewall: Firewall) -> Mapping[str, Any]:
     """Return the settings of a firewall for the audit log."""
     values = {"name": firewall.name, "description": firewall.description, "rules": list(firewall.rules)}
-    named = {"title": firewall.title, "labels": dict(firewall.labels)}
+    optional = {"title": firewall.title, "labels": dict(firewall.labels)}
     outbound = {"outbound_rules": list(firewall.outbound)} if firewall.copy.limits_outbound else {}
-    return {**values, **{key: value for key, value in named.items() if value}, **outbound}
+    return {**values, **{key: value for key, value in optional.items() if value}, **outbound}
 
 
 async def _record(caller: Asker, queries: Queries, firewall: Firewall, verb: str, **details: Any) -> None:

@@ -110,7 +110,8 @@ async def _add(
     pool = await _choose_pool(
         transaction, network, requested, version, customer=customer, is_customer=caller.is_customer
     )
-    if not caller.over_quota:  # `over_quota`: the request may exceed the quota
+    may_exceed_quota = caller.over_quota
+    if not may_exceed_quota:
         await owners.check_quota(transaction, customer, Holding(floating=1, addresses=int(version == 4)))
     id_of = partial(floating.id_of, owner=owner, name=name)
     prefix = await networks.lease_floating(
@@ -150,7 +151,7 @@ async def _leases_meant_by(queries: Queries, asked: str) -> list[Lease]:
 async def find(queries: Queries, text: str, *, owner: str | None) -> Floating:
     """Return an owner's address by its name or IP address. Without an owner, the match must be unique."""
     found = await stored.named(queries, text.strip().lower(), owner=owner)
-    with contextlib.suppress(Refused):
+    with contextlib.suppress(Refused):  # the text is a name, and no IP address
         around = await stored.get(queries, addresses.leases_around(text))
         found += [address for address in around.values() if owner in (None, address.owner)]
     if len(found) > 1:
@@ -274,13 +275,18 @@ async def _choose_pool(
     customer: Customer | None,
     is_customer: bool,
 ) -> str:
-    """Return the name of the network from which an address is taken, or refuse."""
+    """Return the name of the network from which an address is taken, or refuse.
+
+    It is the named one, or else the one with the requested address, the best one for a customer, or the only one.
+    """
     found = await pools_for(queries, customer, version=version, is_customer=is_customer)
     names = [network.name for network in found]
     containing = (network.name for network in found if any(map(network.contains, requested)))
     name = name or next(containing, None)
     if name is None and is_customer and customer is not None:
-        name = await _nearest(queries, _with_version(found, version), owner=customer.name, version=version)
+        name = await _best_reaching_network(
+            queries, _with_ip_version(found, version), owner=customer.name, version=version
+        )
     if name in names or (name is None and len(names) == 1):
         return name or names[0]
     problem = "a floating address needs a public network" if name is None else f"{shown(name)} is no public network"
@@ -296,17 +302,17 @@ async def _choose_pool(
     )
 
 
-def _with_version(among: Sequence[Network], version: int) -> list[Network]:
+def _with_ip_version(among: Sequence[Network], version: int) -> list[Network]:
     return [network for network in among if any(span.version == version for span in network.ranges)]
 
 
-async def _nearest(queries: Queries, among: Sequence[Network], *, owner: str, version: int) -> str | None:
+async def _best_reaching_network(queries: Queries, among: Sequence[Network], *, owner: str, version: int) -> str | None:
     """Return the network that reaches the most of an owner's instances that have no public address.
 
     A tie is decided by the number of all its instances that a network reaches. None: all networks score the same, so
     the caller must choose.
     """
-    if len({network.selector for network in among}) < 2:
+    if len({network.selector for network in among}) < 2:  # they all reach the same hosts
         return None
     hosts = await stored.count_owner_instances_by_host(queries, owner, version=version)
     scores = {}
@@ -331,9 +337,10 @@ async def _lock_for_request(
 
 async def _check_ordered(queries: Queries, address: Floating, *, removes: bool) -> None:
     """Refuse a customer's change of an extra IP address, except the release of one that no shop bills."""
-    [requested] = await stored.fill_in_last_requests(queries, [address])
+    [with_request] = await stored.fill_in_last_requests(queries, [address])
     uses = await address_uses.lasting(queries, [address.prefix])
-    instance_ids = {requested.target_id, *(use.instance_id for use in uses)}
+    # Check the instance to which the address is being assigned, and those that have it.
+    instance_ids = {with_request.target_id, *(use.instance_id for use in uses)}
     for instance in await instances.get_many(queries, sorted(instance_ids - {""})):
         if await shop_orders.is_billed(queries, instance.entry):
             problem = f"the address {address.name} is part of a server's order"
@@ -357,6 +364,7 @@ def _with_nat(address: Floating, nat: bool | None) -> Floating:
 
 
 async def _check_target(caller: Asker, queries: Queries, address: Floating, instance: Instance) -> None:
+    """Refuse an instance that cannot get the address, or whose host lacks a capability or a route for it."""
     spec = instance.entry
     if spec.owner != address.owner:
         whose = f"of {address.owner}" if address.owner else "without an owner"
@@ -391,7 +399,7 @@ async def _check_reached(caller: Asker, queries: Queries, address: Floating, ins
     offered = await pools_for(queries, customer, version=version, is_customer=caller.is_customer)
     names = [
         network.name
-        for network in _with_version(offered, version)
+        for network in _with_ip_version(offered, version)
         if await networks.list_hosts_with_access(queries, network, host)
     ]
     instead = f"take an address from {' or '.join(names[:10])} instead" if names else "choose another instance"
@@ -432,7 +440,7 @@ class _Address:
                 entry.floating_addresses.add(
                     name=address.name, network=address.network, prefix=str(address.prefix), nat=address.nat
                 )
-            changes.rewire(entry, held.state)  # keeps the power state
+            changes.rewire(entry, held.state)  # refuses an unusable instance, and keeps a shut-down guest stopped
 
         if keeps:
             await _check_target(self.asker, transaction, address, instance)
@@ -466,6 +474,7 @@ async def _begin(context: ServiceContext, transaction: Transaction, wanted: Floa
 async def _after_step(transaction: Transaction, address: Floating, workflow: Workflow) -> None:
     # Reconcile the out-of-step hosts again, because a conflict over this address may have been the cause.
     await instances.mark_out_of_step(transaction, condition=OUT_OF_STEP)
+    # A removal ends when the last host has released the address. Only then does it return to its network.
     if address.removing and workflow.state is not WorkflowState.RUNNING:
         await stored.delete(transaction, address.prefix)
         await pools.release(transaction, instance_id=address.address_id, released_by=address.owner or None)

@@ -46,7 +46,7 @@ async def adopt(transaction: Transaction, live: Sequence[messages.InstanceSpec],
             network=reported.network,
             nat=reported.nat,
         )
-        if prefix in known:
+        if prefix in known:  # the database has the address, perhaps with an outdated request or another owner
             if _is_request_superseded(known[prefix], spec):
                 await _end_superseded_request(transaction, prefix, spec, node_id=node_id)
             is_available = known[prefix].owner == spec.owner or _was_transferred(known[prefix], reported, spec)
@@ -57,7 +57,7 @@ async def adopt(transaction: Transaction, live: Sequence[messages.InstanceSpec],
             fix = "remove that address, or delete one of the instances"
             conflicts.append(f"instance {spec.instance_id} has {floating.address_in(prefix)}, as another has: {fix}")
         elif prefix not in known:  # its lease was just taken, so store the address too
-            if not await stored.insert(transaction, address):
+            if not await stored.insert(transaction, address):  # its owner has another address with this name
                 await pools.release(transaction, instance_id=address_id)
                 conflicts.append(
                     f"instance {spec.instance_id} has another address {reported.name}: remove the listed one"
@@ -65,6 +65,7 @@ async def adopt(transaction: Transaction, live: Sequence[messages.InstanceSpec],
                 continue
             known[prefix] = address
             await resume_billing(transaction, address, spec, node_id=node_id)
+    # While a request is under way, two instances may rightly have its address.
     settled = {
         prefix: spec for spec, _, prefix in reported_addresses if prefix in known and known[prefix].step is Step.DONE
     }
@@ -95,7 +96,7 @@ async def _end_superseded_request(
     [with_request] = await stored.fill_in_last_requests(transaction, [address])
     if not _is_request_superseded(with_request, spec):  # a new request may have begun before the lock was taken
         return
-    if address.removing:
+    if address.removing:  # the request had stopped the billing
         await resume_billing(transaction, address, spec, node_id=node_id)
     problem = f"the database was restored, and instance {spec.name} has had the address since"
     await instance_workflows.supersede(transaction, address.subject)
@@ -109,8 +110,8 @@ async def resume_billing(
     if imports.is_unfinished(entry):
         return
     # The start of the billed period is a guess, so the charges are suspended until an admin accepts or waives them.
-    doubted = Adopted(address.address_id, Kind.ADDRESS, address.owner, address.name, node_id, entry.changed_at_ms)
-    await intervals.doubt(transaction, doubted)
+    unconfirmed = Adopted(address.address_id, Kind.ADDRESS, address.owner, address.name, node_id, entry.changed_at_ms)
+    await intervals.doubt(transaction, unconfirmed)
     await intervals.change(transaction, begun=[Change(interval_of(address), entry.changed_at_ms)])
 
 

@@ -77,11 +77,11 @@ async def set_all(
     known |= {binding.address: binding for binding in await stored.list_by_mac_addresses(transaction, involved_macs)}
     holder_hosts = {lease: holder.node_id for lease, holder in (await _holders(transaction, leases)).items()}
     resolved = mac_addresses.resolve_bindings(wishes, known, holder_hosts)
-    incapable = {
+    incapable_hosts = {
         host for host in set(holder_hosts.values()) if not await room.claims(transaction, host, mac_specs.CAPABILITY)
     }
     for binding in resolved:
-        if (node_id := holder_hosts.get(binding.address, "")) in incapable:
+        if (node_id := holder_hosts.get(binding.address, "")) in incapable_hosts:
             raise mac_specs.incapable_host_error(binding, node_id)
     changed = [binding for binding in resolved if known.get(binding.address) != binding]
     await _check_migrations(transaction, changed)
@@ -136,7 +136,9 @@ async def apply_to_instances(asker: Asker, leases: Collection[Lease]) -> dict[st
     failures = {}
     for instance_id, instance in outdated.items():
         try:
-            await database.retrying(partial(editing.change, asker, instance=instance, edit=_edit, verb="set"))
+            await database.retrying(
+                partial(editing.change, asker, instance=instance, edit=_copy_bindings_to_spec, verb="set")
+            )
         except Refused as refusal:
             failures[instance_id] = refusal.message
     return failures
@@ -228,13 +230,14 @@ async def import_warnings(
     `is_named`: the addresses are the source's, and not the next free ones.
     """
     if not imports.is_unfinished(instance.entry):
-        return _finished_warnings(found) if choice else []
+        return _finished_import_warnings(found) if choice else []
     nic = instance.entry.networks[0]
     warnings = [
         problem for binding in found.values() if binding and (problem := _wrong_host_warning(binding, instance))
     ]
     if choice is not None:  # the operator has decided, so the guesses below are not needed
         return warnings
+    # The source's MAC address is bound to IP addresses, and the import has none of them.
     source_bindings = await stored.list_by_mac_addresses(queries, [nic.mac_address])
     if source_bindings and set(source_bindings).isdisjoint(found.values()):
         address = min(source_bindings).address.network_address
@@ -242,12 +245,13 @@ async def import_warnings(
         return [*warnings, f"{min(source_bindings)}, but the import does not have that address: {fix}"]
     if not is_named:
         return warnings + _free_address_warnings(nic.mac_address, found)
-    others = (binding for binding in found.values() if binding and binding.mac_address != nic.mac_address)
+    mismatched = (binding for binding in found.values() if binding and binding.mac_address != nic.mac_address)
     warnings += [
-        f"{binding}, and the source has {nic.mac_address}: check that the upstream agrees" for binding in others
+        f"{binding}, and the source has {nic.mac_address}: check that the upstream agrees" for binding in mismatched
     ]
     if not (unbound := [str(lease.network_address) for lease, binding in found.items() if binding is None]):
         return warnings
+    # An unbound address is a problem only if something suggests that this upstream filters by MAC address.
     network = await pools.get(queries, nic.name)
     if mac_addresses.is_from_provider(nic.mac_address):
         evidence = f"its MAC address {nic.mac_address} looks like one from the upstream"
@@ -259,7 +263,7 @@ async def import_warnings(
     return [*warnings, f"{evidence}, but {' and '.join(unbound)} would leave with the host's MAC address: {fix}"]
 
 
-def _finished_warnings(found: Mapping[Lease, Binding | None]) -> list[str]:
+def _finished_import_warnings(found: Mapping[Lease, Binding | None]) -> list[str]:
     """Warn that --upstream-mac has no effect on a finished import.
 
     It binds nothing, because the operator may have changed or removed a MAC address since.
@@ -297,12 +301,14 @@ async def _lock(transaction: Transaction, leases: Sequence[Lease]) -> None:
 async def _check_public(caller: Asker, transaction: Transaction, leases: Sequence[Lease], *, network: str) -> None:
     """Refuse an address that no VM can have as a public one. Add the addresses that are in no network to `network`."""
     all_networks = await pools.page(transaction)
-    for_nat = {str(prefix): node_id for prefix, node_id in (await nat_port_leases.nat_addresses(transaction)).items()}
+    host_by_nat_address = {
+        str(prefix): node_id for prefix, node_id in (await nat_port_leases.nat_addresses(transaction)).items()
+    }
     behind_nat = {network.name for network in all_networks if network.nat}
     missing = []
     for lease in leases:
         address, name = lease.network_address, _network_of(lease, all_networks)
-        if node_id := for_nat.get(str(lease)):
+        if node_id := host_by_nat_address.get(str(lease)):
             fix = "leave it out, and set `nat_mac_addresses` under [instances] in that host's configuration"
             raise conflict(Code.ADDRESS_TAKEN, f"{node_id} uses {address} for NAT", fix)
         if (name or network) in behind_nat:
@@ -336,7 +342,7 @@ async def _check_migrations(queries: Queries, bindings: Sequence[Binding]) -> No
         move = await reassignments.find_running_migration(queries, holder)
         # A migration's `node_ids` are its source and its target.
         if move is None or move.cancelled_by or (target := move.node_ids[1]) == holder.node_id:
-            continue
+            continue  # no migration will take the instance to another host any more
         if not binding.allows(target):
             name, address = holder.entry.name, binding.address.network_address
             problem = f"instance {name} is migrating to {target}, from which the upstream would not accept {address}"
@@ -385,11 +391,10 @@ def _outdated_spec_warning(binding: Binding, holder: Instance) -> str:
     return f"instance {holder.entry.name} has not got the MAC address of {address}: {fix}"
 
 
-async def _edit(transaction: Transaction, spec: messages.InstanceSpec, held: Instance) -> None:
-    """Copy the stored bindings into the spec. `changes.rewire` keeps the instance's power state."""
+async def _copy_bindings_to_spec(transaction: Transaction, spec: messages.InstanceSpec, held: Instance) -> None:
     await mac_specs.refresh(transaction, spec)
     if mac_addresses.mac_addresses_by_lease(spec) != mac_addresses.mac_addresses_by_lease(held.entry):
-        changes.rewire(spec, held.state)
+        changes.rewire(spec, held.state)  # refuses an unusable instance, and keeps a shut-down guest stopped
 
 
 async def _record(

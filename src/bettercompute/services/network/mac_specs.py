@@ -76,8 +76,8 @@ async def _adopt(transaction: Transaction, spec: messages.InstanceSpec, old: Ins
     """
     reported_macs = mac_addresses.mac_addresses_by_lease(spec)
     previous_macs = {} if old is None else mac_addresses.mac_addresses_by_lease(old.entry)
-    has_moved = bool(reported_macs) and (old is None or old.node_id != node_id)
-    if reported_macs == previous_macs and not has_moved:
+    has_macs_on_new_host = bool(reported_macs) and (old is None or old.node_id != node_id)
+    if reported_macs == previous_macs and not has_macs_on_new_host:
         return
     leases = blocks.public_leases(spec)
     known = await stored.get(transaction, leases)
@@ -124,6 +124,7 @@ async def restrict_to_accepted_hosts(queries: Queries, needed: Demand, leases: I
         return needed
     # A host must pass every restriction, so bindings to two different hosts leave none.
     restrictions = [(placement.MAC_ADDRESS, frozenset([node_id])) for node_id in binding_by_host]
+    # If placement finds no host, `mac_address_limit` explains why. Two bindings are enough to show a contradiction.
     examples = list(binding_by_host.values())[:2]
     problem, fix = ", and ".join(map(str, examples)), examples[0].way_out
     return replace(needed, only=(*needed.only, *restrictions), mac_address_limit=f"{problem}: {fix}")
@@ -132,7 +133,7 @@ async def restrict_to_accepted_hosts(queries: Queries, needed: Demand, leases: I
 def exclude_bound_addresses(network: Network, bindings: Iterable[Binding]) -> Network:
     """Return a network that does not give out these addresses."""
     excluded_ranges = addresses.merge_ranges(addresses.span_of(binding.address) for binding in bindings)
-    return replace(network, foreign=excluded_ranges)
+    return replace(network, foreign=excluded_ranges)  # `Network.for_sale` leaves these out; they are never stored
 
 
 async def limit_to_usable_addresses(queries: Queries, network: Network, node_ids: Collection[str]) -> Network:

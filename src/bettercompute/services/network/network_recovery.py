@@ -128,10 +128,10 @@ async def _attach_again(transaction: Transaction, network: PrivateNetwork, nic: 
     """
     if not (router_id := nic.router_id):
         return
-    recreated = routers.Router(router_id=router_id, owner=network.owner, name=router_id)
-    router = next(iter(await routers.named(transaction, router_id, owner=network.owner)), recreated)
+    found = await routers.named(transaction, router_id, owner=network.owner)
+    router = found[0] if found else routers.Router(router_id=router_id, owner=network.owner, name=router_id)
     network_router = await routers.of_network(transaction, network.network_id)
-    may_attach = router == network_router if network_router else router.network_id is None
+    may_attach = (router == network_router) if network_router else router.network_id is None
     if may_attach and not router.serves(nic.address):
         ranges = [*router.ranges, str(IPv4Interface(nic.address).network)]
         await routers.put(transaction, replace(router, network_id=network.network_id, ranges=ranges, nat=True))
@@ -146,11 +146,12 @@ def _subnets_for(network: PrivateNetwork, waiting: Sequence[UnadmittedNic], *, h
     claimed = [IPv4Interface(claimant.card.address).network for claimant in waiting]
     other_ranges = {text for claimant in waiting for text in claimant.card.other_ranges}
     known = network.subnets
-    # The stored subnets may be outdated. No member uses them, so keep only the subnets that a NIC still lists.
+    # The network's range may have been replaced since the backup. If no member uses the stored subnets, keep only those
+    # that a NIC still lists.
     if not has_members and all(subnet.range != claimed[0] for subnet in known):
         still_listed = [subnet for subnet in known if str(subnet.range) in other_ranges]
         known = subnets.with_added_subnet(still_listed, claimed[0])
-    if not other_ranges:
+    if not other_ranges:  # add no second subnet, so that `_checked_address` refuses a NIC outside the only one
         return known
     for claimed_range in claimed:
         if not any(subnet.range.overlaps(claimed_range) for subnet in known):
@@ -159,6 +160,7 @@ def _subnets_for(network: PrivateNetwork, waiting: Sequence[UnadmittedNic], *, h
 
 
 def _checked_address(claimant: UnadmittedNic, network: PrivateNetwork, *, taken: set[str]) -> str:
+    """Return a claimant's IP address. Refuse another owner's instance, and an address that is taken or in no subnet."""
     spec, interface = claimant.instance.entry, IPv4Interface(claimant.card.address)
     if (
         spec.owner != network.owner

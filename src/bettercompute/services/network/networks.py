@@ -181,6 +181,7 @@ async def _check_no_ports(queries: Queries, ranges: Sequence[Range]) -> None:
 
 
 async def _check_no_nat_address(queries: Queries, network: Network, *, before: Network | None) -> None:
+    """Refuse a change after which the network could give out an address that a host uses for NAT."""
     for prefix, node_id in (await nat_port_leases.nat_addresses(queries)).items():
         if network.can_auto_allocate(prefix) and not (before and before.can_auto_allocate(prefix)):
             problem = f"{node_id} uses {prefix.network_address} for NAT"
@@ -369,11 +370,10 @@ async def capabilities_for(
 ) -> tuple[str, ...]:
     """Return the capabilities that a host's bcd needs for the NIC that `lease` returns with these arguments."""
     network = await find(queries, name)
+    keeps_old_settings = imported or network.old_gateways or any(map(addresses.is_single_ipv6_address, chosen))
     needed = {
         capabilities.INSTANCE_PUBLIC_IPV6: network.public_ipv6,
-        capabilities.INSTANCE_OLD_NETWORK: imported
-        or network.old_gateways
-        or any(map(addresses.is_single_ipv6_address, chosen)),
+        capabilities.INSTANCE_OLD_NETWORK: keeps_old_settings,
     }
     return tuple(capability for capability, is_needed in needed.items() if is_needed)
 
@@ -387,7 +387,8 @@ async def locate(
     imported guest's, or if that prefix is shared by single addresses. `PREFIX::/LENGTH` always names the prefix.
     """
     # For IPv6, `prefixes` is the /64 and the /112 that contain the address. For IPv4 it is empty.
-    *prefixes, single_address = around = addresses.leases_around(text)
+    around = addresses.leases_around(text)
+    *prefixes, single_address = around
     if (network := next((candidate for candidate in among if candidate.contains(single_address)), None)) is None:
         return None
     regular_lease = next(filter(network.gives, around), None)
@@ -397,8 +398,9 @@ async def locate(
         and regular_lease.network_address == single_address.network_address
         and str(regular_lease.prefixlen) == length
     )
-    # The first address of a /64 is the anycast address of its routers (RFC 4291, 2.6.1).
-    if prefixes and not names_regular_lease and single_address.network_address != prefixes[0].network_address:
+    # No guest gets the first address of a /64 alone: it is the anycast address of its routers (RFC 4291, 2.6.1).
+    may_be_single_ipv6 = bool(prefixes) and single_address.network_address != prefixes[0].network_address
+    if may_be_single_ipv6 and not names_regular_lease:
         holders = await networks.holders(queries, prefixes if regular_lease is None else [regular_lease])
         if imported or length == "128" or networks.SHARED_PREFIX_HOLDER in holders.values():
             return network, single_address
@@ -543,16 +545,14 @@ async def lease_floating(
         problem = f"the network {name} has no IPv{version} addresses"
         advice = f"choose IPv{6 if version == 4 else 4}"
         raise conflict(Code.NETWORK_MISMATCH, problem, fix, customer_fix=f"{advice}, or another network")
-    if not among:
-        is_first_address = partial(floating_addresses.is_first_address_of, owner=owner)
-        former_owner = owner if is_customer else None
-        usable = network
-        if version == 4:
-            usable = await _limit_to_assignable_addresses(transaction, network, owner=owner, node_id=node_id)
-        return await _take(
-            transaction, usable, version, id_of, may_share_guest=is_first_address, former_owner=former_owner
-        )
-    return await _take_chosen(transaction, network, among, id_of)
+    if among:
+        return await _take_chosen(transaction, network, among, id_of)
+    is_first_address = partial(floating_addresses.is_first_address_of, owner=owner)
+    former_owner = owner if is_customer else None
+    usable = network
+    if version == 4:
+        usable = await _limit_to_assignable_addresses(transaction, network, owner=owner, node_id=node_id)
+    return await _take(transaction, usable, version, id_of, may_share_guest=is_first_address, former_owner=former_owner)
 
 
 async def _limit_to_assignable_addresses(queries: Queries, network: Network, *, owner: str, node_id: str) -> Network:
@@ -578,14 +578,14 @@ async def _limit_to_assignable_addresses(queries: Queries, network: Network, *, 
 async def _take_chosen(
     transaction: Transaction, network: Network, among: Sequence[Lease], id_of: Callable[[Lease], str]
 ) -> Lease:
-    """Take the first of these leases that a locked network gives."""
+    """Take the first of these leases that a locked network gives, under the holder id that `id_of` returns."""
     name, fix = network.name, "give another, or leave --address out"
-    usable = (
-        candidate
-        for candidate in among
-        if (network.contains if addresses.is_single_ipv6_address(candidate) else network.gives)(candidate)
-    )
-    if (found := next(usable, None)) is None:
+
+    def is_of_network(candidate: Lease) -> bool:
+        # A range gives out whole IPv6 prefixes, but a request may choose a single address inside one.
+        return network.contains(candidate) if addresses.is_single_ipv6_address(candidate) else network.gives(candidate)
+
+    if (found := next(filter(is_of_network, among), None)) is None:
         raise conflict(Code.ADDRESS_TAKEN, f"{among[-1].network_address} is not of the network {name}", fix)
     address = found.network_address
     around = [candidate for candidate in addresses.leases_around(str(found)) if candidate.prefixlen <= found.prefixlen]
@@ -797,7 +797,8 @@ async def _find_free_lease(queries: Queries, ranges: Sequence[Range], *, with_ed
         # How many of the `count` leases from `first` to `last` are eligible.
         return count if with_edges else count - addresses.count_dot_0_and_255_leases(first, last)
 
-    async def is_full(queries: Queries, span: Range, low: int, high: int) -> bool:
+    async def has_no_gap(queries: Queries, span: Range, low: int, high: int) -> bool:
+        # Whether each eligible lease from index `low` to `high` has been given out at some time.
         first, last = span.lease(low), span.lease(high)
         known = await networks.known(queries, first=first, last=last, with_edges=with_edges)
         return known >= count_eligible(first, last, high - low + 1)
@@ -819,11 +820,11 @@ async def _find_free_lease(queries: Queries, ranges: Sequence[Range], *, with_ed
     # the database has forgotten may have an address there.
     for ip_range in ranges:
         low, high = 0, ip_range.count - 1
-        if not await is_full(queries, ip_range, low, high):
+        if not await has_no_gap(queries, ip_range, low, high):
             # Binary search for the first lease that nobody has had.
             while low < high:
                 middle = (low + high) // 2
-                if await is_full(queries, ip_range, low, middle):
+                if await has_no_gap(queries, ip_range, low, middle):
                     low = middle + 1
                 else:
                     high = middle

@@ -107,7 +107,7 @@ async def _addresses_before_adoption(transaction: Transaction, spec: messages.In
         return []
     adopted_at_ms = min(
         (interval.since_ms for interval in billing_intervals if interval.reference == spec.reference),
-        default=FOREVER_MS,
+        default=FOREVER_MS,  # nothing is billed under this order yet, so every address is older
     )
     found = [await stored.lock(transaction, prefix) for prefix in unordered_prefixes if prefix.version == 4]
     own = [address for address in found if address is not None and address.owner == spec.owner and not address.removing]
@@ -125,13 +125,13 @@ async def _make_ordered(caller: Asker, transaction: Transaction, instance: Insta
         for listed in spec.floating_addresses:
             if listed.prefix == str(address.prefix):
                 listed.name = name
-        changes.rewire(spec, locked.state)  # keeps the power state
+        changes.rewire(spec, locked.state)  # refuses an unusable instance, and keeps a shut-down guest stopped
 
     await editing.change(caller, transaction, instance, edit, verb="set")
 
 
 async def release_all_but_oldest(asker: Asker, transaction: Transaction, instance: Instance, *, keep: int = 0) -> None:
-    """Remove all but the oldest `keep` addresses."""
+    """Remove an instance's extra addresses, except the oldest `keep`."""
     found = await stored.get(transaction, [ip_network(prefix) for prefix in prefixes_of(instance)[keep:]])
     for address in found.values():
         if address.owner == instance.entry.owner:

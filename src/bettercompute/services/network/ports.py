@@ -34,13 +34,13 @@ async def set_range(
         raise conflict(Code.HOST_UNSUITABLE, f"node {node_id} was never enabled for instances", fix)
     if within is not None:
         await networks.lock_all(transaction)
-        own = addresses.parse_range(within.address)
+        host_address = addresses.parse_range(within.address)
         for network in await networks.page(transaction):
-            if any(ip_range.overlaps(own) for ip_range in network.ranges):
+            if any(ip_range.overlaps(host_address) for ip_range in network.ranges):
                 problem = f"{within.address} is for instances, because the network {network.name} has it"
                 raise conflict(Code.ADDRESS_TAKEN, problem, "give the host's own address")
-    if other := await address_uses.set_port_range(transaction, node_id, within):
-        problem = f"{other} gives out some of {within} already"
+    if overlapping_host := await address_uses.set_port_range(transaction, node_id, within):
+        problem = f"{overlapping_host} gives out some of {within} already"
         raise conflict(Code.ADDRESS_TAKEN, problem, "choose another address or range")
     details = {"range": "" if within is None else str(within)}
     await context.record(
@@ -67,13 +67,13 @@ async def publish(queries: Queries, entry: messages.InstanceSpec, texts: Sequenc
     wishes = list(map(published_ports.parse_wish, texts))
     if not entry.networks[0].nat or all(lease.version == 6 for lease in floating.first_leases(entry)):
         raise not_behind_nat(entry.name)
-    if (host_ports := await _Ports.read(queries, entry, node_id)) is None:
+    if (host_ports := await _HostPorts.read(queries, entry, node_id)) is None:
         problem = f"the host of instance {entry.name} has no public ports"
         fix = f"`better-compute capacity ports {node_id} --address ADDRESS --range 20000-29999` gives it some"
         raise conflict(Code.HOST_UNSUITABLE, problem, fix, customer_fix=ASK_PROVIDER)
     # Explicit public ports come first, so that no automatic choice takes one of them.
     for wish in sorted(wishes, key=lambda item: not item.port):
-        if (before := _published(entry, wish)) is not None:
+        if (before := _find_published(entry, wish)) is not None:
             if wish.port in (0, before.port):
                 continue
             entry.ports.remove(before)
@@ -93,7 +93,7 @@ async def publish(queries: Queries, entry: messages.InstanceSpec, texts: Sequenc
 def unpublish(entry: messages.InstanceSpec, texts: Sequence[str]) -> None:
     """Remove these guest ports from a spec. Unpublished ones are ignored, so that a request can be repeated."""
     for wish in map(published_ports.parse_wish, texts):
-        if (port := _published(entry, wish)) is not None:
+        if (port := _find_published(entry, wish)) is not None:
             entry.ports.remove(port)
             continue
         # The caller may have named the public port by mistake.
@@ -110,7 +110,7 @@ async def follow(queries: Queries, entry: messages.InstanceSpec, *, node_id: str
     """
     wishes = [Wish(port.protocol, port.guest_port, port.port) for port in entry.ports]
     entry.ClearField("ports")
-    if wishes and (host_ports := await _Ports.read(queries, entry, node_id)) is not None:
+    if wishes and (host_ports := await _HostPorts.read(queries, entry, node_id)) is not None:
         # Ports that can keep their numbers come first, so that no automatic choice takes one of them.
         for wish in sorted(wishes, key=lambda item: not host_ports.is_free(item)):
             host_ports.give(wish if host_ports.is_free(wish) else wish._replace(port=0))
@@ -122,19 +122,19 @@ def not_behind_nat(name: str) -> Refused:
     return conflict(Code.NETWORK_MISMATCH, f"instance {name} has no IPv4 address behind NAT", fix)
 
 
-class _Ports:
+class _HostPorts:
     """A host's port range, as one instance sees it. A port number belongs to one instance for both TCP and UDP."""
 
     def __init__(
         self, entry: messages.InstanceSpec, within: PortRange, taken: set[int], freed_at_ms: dict[int, int]
     ) -> None:
         self.within = within
-        self._entry = entry
-        self._taken = taken
+        self._spec = entry
+        self._taken_by_others = taken
         self._freed_at_ms = freed_at_ms
 
     @classmethod
-    async def read(cls, queries: Queries, entry: messages.InstanceSpec, node_id: str) -> _Ports | None:
+    async def read(cls, queries: Queries, entry: messages.InstanceSpec, node_id: str) -> _HostPorts | None:
         """Return the host's ports with those that other instances use, or None if the host has no port range."""
         ranges = await address_uses.port_ranges(queries, [node_id])
         if node_id not in ranges:
@@ -144,8 +144,10 @@ class _Ports:
         return cls(entry, within, taken, freed_at_ms)
 
     def is_free(self, wish: Wish) -> bool:
-        is_own = any((port.protocol, port.port) == (wish.protocol, wish.port) for port in self._entry.ports)
-        return self.within.first <= wish.port <= self.within.last and not (is_own or wish.port in self._taken)
+        """Return whether the public port is in the range, no other instance's, and unused here for this protocol."""
+        is_in_spec = any((port.protocol, port.port) == (wish.protocol, wish.port) for port in self._spec.ports)
+        is_in_range = self.within.first <= wish.port <= self.within.last
+        return is_in_range and not is_in_spec and wish.port not in self._taken_by_others
 
     def check_free(self, wish: Wish) -> None:
         if not self.is_free(wish):
@@ -156,21 +158,21 @@ class _Ports:
 
     def give(self, wish: Wish) -> bool:
         """Add a port to the spec. False: none is free."""
-        own = self._entry.ports
+        spec_ports = self._spec.ports
         # If the guest port is published for the other protocol, prefer the same public port: games and name servers
         # expect one number for TCP and UDP.
-        twins = (wish._replace(port=published.port) for published in own if published.guest_port == wish.guest_port)
-        port = wish.port or next((twin.port for twin in twins if self.is_free(twin)), None)
-        taken = self._taken | {published.port for published in own}
+        preferred = (published.port for published in spec_ports if published.guest_port == wish.guest_port)
+        port = wish.port or next((number for number in preferred if self.is_free(wish._replace(port=number))), None)
+        taken = self._taken_by_others | {published.port for published in spec_ports}
         if not port:
             port = published_ports.choose(self.within, taken=taken, freed_at_ms=self._freed_at_ms)
         if port:
-            own.add(protocol=wish.protocol, guest_port=wish.guest_port, address=self.within.address, port=port)
-            own.sort(key=lambda published: (published.guest_port, published.protocol))
+            spec_ports.add(protocol=wish.protocol, guest_port=wish.guest_port, address=self.within.address, port=port)
+            spec_ports.sort(key=lambda published: (published.guest_port, published.protocol))
         return bool(port)
 
 
-def _published(spec: messages.InstanceSpec, wish: Wish) -> messages.PublishedPort | None:
+def _find_published(spec: messages.InstanceSpec, wish: Wish) -> messages.PublishedPort | None:
     return next(
         (port for port in spec.ports if port.protocol == wish.protocol and port.guest_port == wish.guest_port), None
     )

@@ -82,21 +82,22 @@ async def add(
         await owners.check_quota(transaction, customer, Holding(networks=1))
     mtu = mtu or private_cards.default_mtu(await private_networks.smallest_link_mtu(transaction))
     ids = context.world.ids
-    names = (
-        # An explicit name is tried again if the insert fails, as when the random VXLAN id is taken.
+    # The insert fails if the random VXLAN id is taken, so the loop tries again, also with an explicit name.
+    candidate_names = (
         repeat(name)
         if name
         else labels.generate_candidate_names(labelled.title, noun="network", random_bytes=ids.random_bytes)
     )
-    for tried in names:
-        if await private_networks.named(transaction, tried, owner=owner) or await networks.get(transaction, tried):
+    for candidate in candidate_names:
+        private_namesakes = await private_networks.named(transaction, candidate, owner=owner)
+        if private_namesakes or await networks.get(transaction, candidate):
             if name:
-                break
+                break  # refuse the explicit name below
             continue  # with the next derived name
         network = PrivateNetwork(
             network_id=ids.uuid7(),
             owner=owner,
-            name=tried,
+            name=candidate,
             range=within,
             number=draw_vxlan_number(context),
             mtu=mtu,
@@ -163,7 +164,8 @@ async def configure(
         after = subnets.with_added_subnet(after, private_cards.parse_range(add_range))
     if nameservers or allocation_pools or gateway or after:  # settings without any subnet are refused below
         cidr = subnet or add_range or str(range_of(network.with_subnets(after)))
-        old = new = subnets.get_by_cidr(after, cidr)
+        old = subnets.get_by_cidr(after, cidr)
+        new = old
         if nameservers is not None:
             new = replace(new, nameservers=list(dict.fromkeys(map(addresses.parse_nameserver, nameservers))))
         if allocation_pools is not None:
@@ -263,6 +265,7 @@ async def join(transaction: Transaction, entry: messages.InstanceSpec, wishes: S
     for wish, (network, address) in zip(wishes, wanted, strict=True):
         await _join(transaction, entry, await lock_network(transaction, network), address, node_id=node_id)
         [nic] = (private_nic for private_nic in entry.private_cards if private_nic.name == network.name)
+        # Without options, a NIC that joins again keeps its filtering, and a new one gets the network's.
         default = former_filtering.get(nic.name, Filtering(network.filtered))
         filtering = private_cards.parse_filtering_options(wish) or default
         nic.filtered = filtering.filtered
@@ -445,13 +448,13 @@ async def _join(
 ) -> None:
     """Admit an instance to a locked network. A NIC that it had there keeps its slot, and by default its address."""
     nics, name = spec.private_cards, network.name
-    # By name: a network that a restored database has forgotten may have been added again under another id.
-    before = next((other_nic for other_nic in nics if other_nic.name == name), None)
-    if before is not None:
-        await private_networks.leave(transaction, spec.instance_id, network_id=before.network_id)
-        requested_address = requested_address or before.address.partition("/")[0]
-        slot = before.slot
-        nics.remove(before)
+    # Match by name: a network that a restored database has forgotten may have been added again under another id.
+    former_nic = next((other_nic for other_nic in nics if other_nic.name == name), None)
+    if former_nic is not None:
+        await private_networks.leave(transaction, spec.instance_id, network_id=former_nic.network_id)
+        requested_address = requested_address or former_nic.address.partition("/")[0]
+        slot = former_nic.slot
+        nics.remove(former_nic)
     else:
         slot = _lowest_free_slot(nics)
     for other_subnet in network.subnets:
@@ -459,29 +462,33 @@ async def _join(
     reserved = await reserved_addresses.of_network(transaction, network.network_id)
     subnet, address = await find_free_address(transaction, network, requested_address, reserved=reserved)
     # Unless the subnet brings its own name servers, the guest keeps its present ones, so no subnet may contain them.
-    if not subnet.nameservers and (before is None or ip_interface(before.address).network != subnet.range):
+    if not subnet.nameservers and _is_new_in_subnet(former_nic, subnet):
         host_nameservers = await private_networks.nameservers_of(transaction, node_id)
         for other_subnet in network.subnets:
             private_cards.check_nameservers(spec, other_subnet.range, name=name, of_host=host_nameservers)
     await private_networks.join(transaction, network.network_id, instance_id=spec.instance_id, address=address)
     nic = nics.add(network_id=network.network_id, name=name, address=f"{address}/{subnet.range.prefixlen}", slot=slot)
     nic.other_ranges.extend(str(other_subnet.range) for other_subnet in network.subnets if other_subnet != subnet)
-    if before is not None and before.address == nic.address:
-        nic.gateway = before.gateway
+    if former_nic is not None and former_nic.address == nic.address:
+        nic.gateway = former_nic.gateway
     nic.reservation_id = reserved.get(address, "")
     # `private_only`: the guest gets no outgoing NAT, except through a router or a floating address.
     if spec.private_only and (router := await routers.of_network(transaction, network.network_id)):
         nic.router_id = router.id_for(nic.address)
-    if network.mtu != private_cards.MTU:
+    if network.mtu != private_cards.MTU:  # the spec leaves the default MTU out
         nic.mtu = network.mtu
     # `kept_devices` lists the devices that a guest from other hardware was installed with.
     if (imported_nic := kept_devices.find_nic_for_network(spec.kept_devices, name)) is not None:
         nic.mac_address = imported_nic.mac_address
-    elif before is not None:
-        nic.mac_address = before.mac_address
+    elif former_nic is not None:
+        nic.mac_address = former_nic.mac_address
     if nic.mac_address:
         await _check_mac_unused(transaction, nic, instance_id=spec.instance_id)
     nics.sort(key=lambda other_nic: other_nic.slot)
+
+
+def _is_new_in_subnet(former_nic: messages.PrivateCard | None, subnet: Subnet) -> bool:
+    return former_nic is None or ip_interface(former_nic.address).network != subnet.range
 
 
 def _lowest_free_slot(nics: Sequence[messages.PrivateCard]) -> int:

@@ -82,8 +82,9 @@ async def resume(transaction: Transaction, workflow: Workflow, resource: Resourc
         except Refused as refused:
             await capacity.end_attempt(transaction, keep=False)
             reason, message = refused.code, refused.message
-    given_up = replace(workflow, reason=reason, message=message).with_data(replace(data, target_id=""))
-    return await advance(transaction, given_up, resource)
+    # The former holders must still give the resource up. The reason then makes the workflow end as failed.
+    without_target = replace(workflow, reason=reason, message=message).with_data(replace(data, target_id=""))
+    return await advance(transaction, without_target, resource)
 
 
 async def advance(transaction: Transaction, workflow: Workflow, resource: Resource) -> Workflow:
@@ -91,8 +92,9 @@ async def advance(transaction: Transaction, workflow: Workflow, resource: Resour
     data = ReassignmentData.of(workflow.data)
     blocked_step = ""  # if it stays empty, the workflow is finished
     awaited_use_id: int | None = None
-    own_ids = {use.instance_id for use in await resource.uses(transaction) if use.owner == data.owner}
-    involved = await instances.get_many(transaction, sorted({*own_ids, data.target_id}))
+    # Only the owner's instances are edited. A former owner's use can only be awaited.
+    holder_ids = {use.instance_id for use in await resource.uses(transaction) if use.owner == data.owner}
+    involved = await instances.get_many(transaction, sorted({*holder_ids, data.target_id}))
     await capacity.lock(transaction, node_ids=sorted({instance.node_id for instance in involved}))
     target = next((instance for instance in involved if instance.instance_id == data.target_id), None)
 
@@ -135,5 +137,8 @@ def _is_blocking(use: Use, data: ReassignmentData) -> bool:
 
     A forced request does not wait for the owner's own instances. A removal does not wait for other owners' instances.
     """
-    is_waived = data.forced if use.owner == data.owner else data.removing
-    return use.instance_id != data.target_id and not is_waived
+    if use.instance_id == data.target_id:
+        return False
+    if use.owner == data.owner:
+        return not data.forced
+    return not data.removing

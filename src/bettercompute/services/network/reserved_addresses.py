@@ -47,7 +47,8 @@ async def add(
         raise conflict(Code.ADDRESS_TAKEN, f"{address} is reserved already in {network.name}", "give none, or another")
     subnet, address = await private_networks.find_free_address(transaction, network, address, reserved=reserved)
     # The subnet's configured gateway and its first host address may always be reserved.
-    if address not in (subnet.gateway, str(subnet.range[1])):
+    first_host_address = str(subnet.range[1])
+    if address not in (subnet.gateway, first_host_address):
         await _check_no_gateway(transaction, network, address)
     reservation = Reservation(
         reservation_id=asker.context.world.ids.uuid7(),
@@ -124,7 +125,8 @@ async def firewalls_for(queries: Queries, join: Sequence[str], *, owner: str) ->
     """Return the firewall ids of the reserved addresses among a new instance's `NETWORK=ADDRESS` requests."""
     found: set[str] = set()
     with_address = [request for request in join if "=" in request]
-    for network, address in await private_networks.wished(queries, with_address, owner=owner):
+    networks_and_addresses = await private_networks.wished(queries, with_address, owner=owner)
+    for network, address in networks_and_addresses:
         if reservation_id := (await stored.of_network(queries, network.network_id)).get(address):
             found.update((await find(queries, reservation_id, owner=owner)).firewalls)
     return sorted(found)

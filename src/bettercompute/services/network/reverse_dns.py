@@ -150,10 +150,10 @@ async def zone_file(database: Database, zone: Zone, authority: Authority) -> Zon
     # The patterns for default names: as (range, pattern) pairs for IPv4, and by guest address for IPv6.
     ipv4_patterns, ipv6_patterns = [], {}
     if zone.block.version == 4:
-        named = [network for network in await networks.page(database) if network.reverse_dns]
+        with_pattern = [network for network in await networks.page(database) if network.reverse_dns]
         ipv4_patterns = [
             (ip_range, network.reverse_dns)
-            for network in named
+            for network in with_pattern
             for ip_range in _public_ranges(network)
             if ip_range.version == 4
         ]
@@ -161,7 +161,7 @@ async def zone_file(database: Database, zone: Zone, authority: Authority) -> Zon
         ipv6_patterns = await stored.patterns_in(database, zone.block)
 
     def render() -> ZoneFile:
-        names = _ipv6_defaults(zone, ipv6_patterns)
+        names = _ipv6_default_names(zone, ipv6_patterns)
         for ip_range, pattern in ipv4_patterns:
             names |= reverse_zones.default_names_in_zone(zone, ip_range, pattern)
         names |= {int(ip_address(address)): name for address, name in custom.items()}
@@ -175,9 +175,10 @@ def _public_ranges(network: Network) -> list[Range]:
     return [ip_range for ip_range in network.ranges if not network.is_behind_nat(ip_range.version)]
 
 
-def _ipv6_defaults(zone: Zone, patterns: Mapping[str, str]) -> dict[int, str]:
-    own = ((IPv6Address(address), pattern) for address, pattern in patterns.items())
-    return {int(ip): default_name(pattern, number=int(ip), version=6) for ip, pattern in own if ip in zone.block}
+def _ipv6_default_names(zone: Zone, patterns: Mapping[str, str]) -> dict[int, str]:
+    """Return the default names of the guests' own addresses in a zone, by the address as an integer."""
+    parsed = ((IPv6Address(address), pattern) for address, pattern in patterns.items())
+    return {int(ip): default_name(pattern, number=int(ip), version=6) for ip, pattern in parsed if ip in zone.block}
 
 
 async def _find_assigned(queries: Queries, address: Address, *, owner: str | None) -> AssignedPrefix:
@@ -195,11 +196,13 @@ async def _find_assigned_for_change(
 ) -> AssignedPrefix:
     """Like `_find_assigned`, but refuse a customer whose instance is suspended or still being imported."""
     held = await _find_assigned(queries, address, owner=owner)
-    instance = await instances.get(queries, held.holder_id) if caller.is_customer and not held.floating else None
-    if instance is not None and instance.entry.suspended:
+    if not caller.is_customer or held.floating:
+        return held
+    if (instance := await instances.get(queries, held.holder_id)) is None:
+        return held
+    if instance.entry.suspended:
         raise refuse(Reason.ACCESS_DENIED, f"instance {held.holder_name} is suspended: contact support to learn why")
-    if instance is not None:
-        imports.check_finished(instance.entry)
+    imports.check_finished(instance.entry)
     return held
 
 

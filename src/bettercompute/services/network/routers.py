@@ -55,7 +55,7 @@ async def add(
     router = Router(
         router_id=ids.uuid7(), owner=owner, name=name, nat=nat, title=labelled.title, labels=labelled.labels
     )
-    router = await _connect(asker, transaction, router, network)
+    router = await _attach_or_detach(asker, transaction, router, network)
     await stored.put(transaction, router)
     await _record(asker, transaction, router, "router.add")
     return router
@@ -75,9 +75,10 @@ async def change(
     router = await _lock_router(transaction, router)
     labelled = relabel.applied_to(title=router.title, labels=router.labels)
     router = replace(router, nat=router.nat if nat is None else nat, title=labelled.title, labels=labelled.labels)
+    # A change of `nat` alone attaches the router to its own network again, which updates the members' specs.
     if network is not None or nat is not None or subnet:
         network_name = router.network if network is None else network
-        router = await _connect(asker, transaction, router, network_name, subnet=subnet)
+        router = await _attach_or_detach(asker, transaction, router, network_name, subnet=subnet)
     await stored.put(transaction, router)
     await _record(asker, transaction, router, "router.set")
     return router
@@ -129,7 +130,7 @@ async def _lock_router(transaction: Transaction, router: Router) -> Router:
     return await find(transaction, router.router_id, owner=router.owner)
 
 
-async def _connect(
+async def _attach_or_detach(
     caller: Asker, transaction: Transaction, router: Router, name: str | None, *, subnet: str = ""
 ) -> Router:
     """Attach a router to the network `name`, or only to its `subnet`, and return the changed router.
@@ -162,9 +163,9 @@ async def _detach(caller: Asker, transaction: Transaction, router: Router, subne
     if router.network is None:
         return router
     network = await private_networks.find(transaction, router.network, owner=router.owner)
-    known = (await _lock_hosts_and_network(transaction, network)).subnets
-    leaving = [subnets.get_by_cidr(known, subnet)] if subnet else known
-    other_ranges = [str(known_subnet.range) for known_subnet in known if known_subnet not in leaving]
+    all_subnets = (await _lock_hosts_and_network(transaction, network)).subnets
+    leaving = [subnets.get_by_cidr(all_subnets, subnet)] if subnet else all_subnets
+    other_ranges = [str(other.range) for other in all_subnets if other not in leaving]
     router = replace(router, ranges=[cidr for cidr in other_ranges if router.serves(cidr)])
     if not router.ranges:
         router = replace(router, network_id=None, network=None)
@@ -187,7 +188,7 @@ async def _update_members(caller: Asker, transaction: Transaction, router: Route
         return [nic for nic in nics if nic.router_id != router.id_for(nic.address)]
 
     async def edit(_: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
-        changes.rewire(entry, held.state)  # keeps the power state
+        changes.rewire(entry, held.state)  # refuses an unusable instance, and keeps a shut-down guest stopped
         for nic in outdated_nics(entry):
             nic.router_id = router.id_for(nic.address)
 

@@ -38,6 +38,8 @@ __all__: list[str] = []
 
 PAGE_ROWS: Final = 1_000
 _PERCENTS: Final = (80, 100)
+_POOL: Final = ""
+"""Takes the place of an instance id for the allowance that an owner's instances share."""
 _ACTOR: Final = "the traffic controller"
 
 
@@ -65,9 +67,9 @@ async def check_page(context: ServiceContext, transaction: Transaction, *, first
         return PageResult(due={}, following=following)
     tariff = await catalog.tariff(transaction)
     months = await months_of(transaction, owners, month, tariff)
-    # Keyed by (owner, instance id). The instance id is empty for the owner's shared allowance, the *pool*.
+    # Keyed by (owner, instance id).
     allowances = {
-        (owner, ""): pool for owner, owner_month in months.items() if (pool := owner_month.pool()) is not None
+        (owner, _POOL): pool for owner, owner_month in months.items() if (pool := owner_month.pool()) is not None
     }
     used_up_owners = {owner for (owner, _), pool in allowances.items() if pool.has_reached(100)}
     # Plans without pooled traffic have an allowance per instance and calendar month. It is only announced.
@@ -75,16 +77,7 @@ async def check_page(context: ServiceContext, transaction: Transaction, *, first
         allowances |= {(owner, interval.resource_id): allowance for interval, allowance in owner_month.own_allowances()}
     await _announce(context, transaction, AllowancePeriod(month, charges.month_after(month)), allowances)
 
-    # The throttles that instances of used-up pools must have, in the same form as `throttled`.
-    pool_throttles = {
-        instance_id: (owner, rate) for owner in used_up_owners for instance_id, rate in _rates(months[owner]).items()
-    }
-    # Lift a throttle only if the owner has allowance again. Absence from `pool_throttles` is not enough:
-    # an instance that its host has not created yet has no billing interval, so it is never listed there.
-    due = {instance_id: False for instance_id, (owner, _) in throttled.items() if owner not in used_up_owners}
-    due |= {
-        instance_id: True for instance_id, throttle in pool_throttles.items() if throttled.get(instance_id) != throttle
-    }
+    due = _due_for_pools(throttled, {owner: months[owner] for owner in used_up_owners})
     # For instances that are counted apart, their own allowance overrides the result above. A rate of 0 is no throttle.
     apart = [interval for owner_month in months.values() for interval in owner_month.apart]
     own_month_rates = await _check_own_months(context, transaction, apart, today, tariff)
@@ -94,6 +87,22 @@ async def check_page(context: ServiceContext, transaction: Transaction, *, first
         if rate != current_rates.get(instance_id, 0):
             due[instance_id] = rate > 0
     return PageResult(due=due, following=following)
+
+
+def _due_for_pools(
+    throttled: Mapping[str, tuple[str, int]], used_up: Mapping[str, CustomerTrafficMonth]
+) -> dict[str, bool]:
+    """Return `PageResult.due` by the shared allowances alone. `used_up` has the owners who have none left."""
+    wanted_throttles = {
+        instance_id: (owner, rate)
+        for owner, owner_month in used_up.items()
+        for instance_id, rate in _plan_throttle_rates(owner_month).items()
+    }
+    # Lift a throttle only if the owner has allowance again. Absence from `wanted_throttles` is not enough:
+    # an instance that its host has not created yet has no billing interval, so it is never listed there.
+    to_lift = [instance_id for instance_id, (owner, _) in throttled.items() if owner not in used_up]
+    to_set = [instance_id for instance_id, wanted in wanted_throttles.items() if throttled.get(instance_id) != wanted]
+    return dict.fromkeys(to_lift, False) | dict.fromkeys(to_set, True)
 
 
 async def _check_own_months(
@@ -133,7 +142,7 @@ async def update_instance_throttle(
             bandwidth = overrides.limits_of(spec, plan)["bandwidth_bits_per_second"]
             # No volume is added, so `str` only stands in for the generator of volume ids.
             changes.apply(spec, locked.state, Settings(bandwidth_bits_per_second=bandwidth), volume_id=str)
-            changes.rewire(spec, locked.state)  # keeps the power state
+            changes.rewire(spec, locked.state)  # refuses an unusable instance, and keeps a shut-down guest stopped
 
     instance = await instances.get(transaction, instance_id)
     # Wait while the host is offline, or while a database restore is unconfirmed. The newer spec wins, so editing a spec
@@ -154,7 +163,7 @@ async def update_instance_throttle(
     return changed.entry.throttle_bits_per_second != instance.entry.throttle_bits_per_second
 
 
-def _rates(month: CustomerTrafficMonth) -> dict[str, int]:
+def _plan_throttle_rates(month: CustomerTrafficMonth) -> dict[str, int]:
     """Return the plan's throttle rate for each of an owner's existing instances that has one, by instance id."""
     # `month.held` has the intervals of the owner's instances, except those that are counted apart.
     plans = {

@@ -18,7 +18,9 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@+'#|-]{0,99}")
 _USUAL_NAME_CLAIMS: Final = ("email", "preferred_username", "upn")
 _GROUPS_SHOWN_MAX: Final = 20
 # Authentik reports every email address as unverified and cannot verify one, so the fix also offers another claim.
-_ANOTHER_NAME: Final = 'verify it there, or have an administrator set name_claim = "preferred_username" in [oidc]'
+_UNVERIFIED_NAME_FIX: Final = (
+    'verify it there, or have an administrator set name_claim = "preferred_username" in [oidc]'
+)
 _JSON_TYPES: Final = {str: "a string", bool: "a boolean", list: "a list", dict: "an object", type(None): "null"}
 
 
@@ -54,7 +56,7 @@ class ClaimRules:
             )
         # Entra ID never sends `email_verified`. An unchecked address is acceptable as a name, which gives no rights.
         if self.name_claim == "email" and "email_verified" in claims:
-            _check_verified(claims, fix=_ANOTHER_NAME)
+            _check_verified(claims, fix=_UNVERIFIED_NAME_FIX)
         return PREFIX + name.lower()
 
     def rights(self, claims: Mapping[str, Any]) -> Rights:
@@ -66,6 +68,7 @@ class ClaimRules:
         for group, rights in self.roles:
             if group in groups:
                 return rights
+        # No role matches, so the rest only words the refusal.
         # An issuer lists a claim in `_claim_names` if it was too large for the token and must be fetched separately.
         omitted_claims = claims.get("_claim_names")
         if unexpected := _unexpected_type(value):

@@ -103,7 +103,7 @@ class SingleSignOn:
     async def begin_browser(self, *, redirect: str) -> BrowserSignIn:
         """Begin a sign-in that ends at `redirect`. The issuer refuses an address that is not registered there."""
         endpoint = (await self._begin_step()).endpoint("authorization_endpoint")
-        state, nonce, verifier = self._random(), self._random(), self._random()
+        state, nonce, verifier = self._random_token(), self._random_token(), self._random_token()
         query = {
             "response_type": "code",
             "client_id": self.settings.client.client_id,
@@ -119,11 +119,12 @@ class SingleSignOn:
         """Exchange the code that the browser has brought back for a session and its secret."""
         issuer, client = await self._begin_step(), self.settings.client
         form = {"grant_type": "authorization_code", "code": code, "redirect_uri": redirect, "code_verifier": verifier}
-        return await self._sign_in(issuer, client, await issuer.post("token_endpoint", form, client=client), nonce)
+        answer = await issuer.post("token_endpoint", form, client=client)
+        return await self._sign_in(issuer, client, answer, nonce=nonce)
 
     async def begin_device(self) -> DeviceSignIn:
         """Begin a sign-in that the person confirms in any browser."""
-        issuer, verifier = await self._begin_step(), self._random()
+        issuer, verifier = await self._begin_step(), self._random_token()
         if "device_authorization_endpoint" not in issuer.configuration:
             raise refuse(
                 Reason.NOT_FOUND, f"the issuer {issuer.name} has no device flow: enable it there, or use an API token"
@@ -155,10 +156,10 @@ class SingleSignOn:
         answer = await issuer.post("token_endpoint", form, client=client)
         if answer.get("error") in list(Waiting):
             return Waiting(answer["error"])
-        return await self._sign_in(issuer, client, answer, None)
+        return await self._sign_in(issuer, client, answer, nonce=None)
 
     async def _sign_in(
-        self, issuer: Issuer, client: Client, answer: Mapping[str, Any], nonce: str | None
+        self, issuer: Issuer, client: Client, answer: Mapping[str, Any], *, nonce: str | None
     ) -> tuple[Session, str]:
         _check_granted(answer)
         if not isinstance(answer.get("id_token"), str):
@@ -172,8 +173,8 @@ class SingleSignOn:
             now_s=self._context.world.clock.now_ms() // 1000,
         )
         account, rules = Account(issuer=issuer.name, subject=claims["sub"]), self.settings.rules
-        # `is_enough` asks for the required claims, and `is_complete` also for the optional `email_verified`.
-        if not rules.is_complete(claims):  # Okta, for one, keeps its ID tokens small
+        # Okta, for one, keeps its ID tokens small. Fetch a missing name, groups or `email_verified` from UserInfo.
+        if not rules.is_complete(claims):
             claims = await self._add_user_info(issuer, account, claims, access_token=answer.get("access_token"))
         try:
             name, rights = rules.name(claims), rules.rights(claims)
@@ -189,27 +190,28 @@ class SingleSignOn:
         self, issuer: Issuer, account: Account, claims: dict[str, Any], *, access_token: object
     ) -> dict[str, Any]:
         """Return the claims of an ID token with those of UserInfo. Raises `Unavailable` if they cannot suffice."""
-        is_enough = self.settings.rules.is_enough(claims)
+        lacks_only_email_verified = self.settings.rules.is_enough(claims)
         # Without UserInfo, we would miss an `email_verified: false` that the issuer sends only there.
         may_miss_denial = issuer.announces_claim("email_verified")
         why = f"the issuer {issuer.name} has sent no UserInfo about your account"
         try:
             user_info = await issuer.user_info(access_token)
         except Unavailable as error:
-            if not is_enough:
+            if not lacks_only_email_verified:
                 raise
             # AD FS refuses every UserInfo request, and has no `email_verified`, so that refusal hides nothing. An
             # outage may.
             may_miss_denial |= not isinstance(error, UnauthorizedError)
             user_info, why = {}, error.message
-        is_unchecked = is_enough and may_miss_denial and user_info.get("sub") != account.subject
+        has_user_info = user_info.get("sub") == account.subject
+        is_address_unchecked = lacks_only_email_verified and may_miss_denial and not has_user_info
         # An account keeps the name of its first sign-in, so only a new account can take another person's address.
-        if is_unchecked and not await is_known(self._context.database, account):
+        if is_address_unchecked and not await is_known(self._context.database, account):
             raise Unavailable(
                 f"{why}. A first sign-in needs UserInfo to check your address, unless an administrator makes the "
                 "issuer put email_verified into the ID token, or changes name_claim in [oidc]"
             )
-        return _merged(claims, user_info)
+        return _merge_user_info(claims, user_info)
 
     async def _begin_step(self) -> Issuer:
         """Count one sign-in step against the rate limit, and fetch the issuer's configuration."""
@@ -236,11 +238,11 @@ class SingleSignOn:
             "code_challenge_method": "S256",
         }
 
-    def _random(self) -> str:
+    def _random_token(self) -> str:
         return _base64url(self._context.world.ids.random_bytes(32))
 
 
-def _merged(claims: dict[str, Any], user_info: dict[str, Any]) -> dict[str, Any]:
+def _merge_user_info(claims: dict[str, Any], user_info: dict[str, Any]) -> dict[str, Any]:
     """Add the UserInfo claims that an ID token lacks, if both are about the same account."""
     if user_info.get("sub") != claims["sub"]:
         return claims

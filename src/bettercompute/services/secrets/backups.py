@@ -84,6 +84,7 @@ class BackupSecrets:
     async def for_writer(self, ref: str, order: messages.BackupOrder) -> messages.BackupAccess:
         """Answer a host that is making a backup. It never gets the private key (the age identity)."""
         backup_id, keyword, file_number, first_part, md5 = _parse(ref)
+        # The host may get the public key of its backup's chain, and the URLs of that backup's parts.
         if keyword == "recipient" and order.recovery_key and backup_id in (order.backup_id, order.chain_id):
             return messages.BackupAccess(recipient=await self._recipient(backup_id, recovery_key=order.recovery_key))
         if keyword or backup_id != order.backup_id:
@@ -99,22 +100,22 @@ class BackupSecrets:
             store, signer = await self._signer_of(backup.store)
             url = signer.address("PUT", store.part_name(backup_id, file_number, first_part), md5=md5)
             return messages.BackupAccess(put_urls=[url])
-        return await self._addresses(backup, file_number, first_part, writable=True)
+        return await self._part_urls(backup, file_number, first_part, writable=True)
 
     async def for_reader(self, ref: str, entitled: Collection[str], *, verifies: bool = False) -> messages.BackupAccess:
         """Answer a host that is to restore or verify these backups."""
         backup_id, keyword, file_number, first_part, _ = _parse(ref)
-        for wanted in entitled:
-            chain = await backups.lineage(self._database, wanted)
+        for entitled_id in entitled:
+            chain = await backups.lineage(self._database, entitled_id)
             # A host that creates an instance from a template gets only the files that `_files_of_template` names.
             is_template = bool(chain) and chain[-1].is_template and not verifies
-            if keyword == "chain" and backup_id == wanted and chain:
+            if keyword == "chain" and backup_id == entitled_id and chain:
                 return await self._chain_access(backup_id, chain, is_template=is_template)
             if is_template and file_number not in _files_of_template(chain[0].manifest):
                 continue
-            for backup in chain:
+            for backup in chain:  # an incremental backup needs the files of the earlier ones too
                 if not keyword and backup.backup_id == backup_id:
-                    return await self._addresses(backup, file_number, first_part, writable=False)
+                    return await self._part_urls(backup, file_number, first_part, writable=False)
         raise _not_bound()
 
     async def for_image(self, ref: str, entitled: Collection[bytes]) -> messages.BackupAccess:
@@ -134,8 +135,9 @@ class BackupSecrets:
     async def _chain_access(self, backup_id: str, chain: list[Backup], *, is_template: bool) -> messages.BackupAccess:
         """Return the key and the manifests of a backup's `chain`, which begins with the full backup."""
         manifests = [backup.manifest for backup in chain]
-        identity = await self._identity(self._database, chain[0].backup_id) if manifests[0].recipient else ""
-        if manifests[0].recipient and not identity:
+        is_encrypted = bool(manifests[0].recipient)
+        identity = await self._identity(self._database, chain[0].backup_id) if is_encrypted else ""
+        if is_encrypted and not identity:
             raise NoSecret(SecretError.NOT_FOUND, f"the key of backup {backup_id} is gone: run `stores scan`")
         access = messages.BackupAccess(chain=manifests, identity=identity, is_template=is_template)
         for file_number, file in enumerate(access.chain[0].files):
@@ -150,7 +152,7 @@ class BackupSecrets:
             access.chain[-1].order.kept_guest.platform.CopyFrom(guest.platform)
         return access
 
-    async def _addresses(
+    async def _part_urls(
         self, backup: Backup, file_number: int, first_part: int, *, writable: bool
     ) -> messages.BackupAccess:
         """Return the URLs for a batch of a file's parts, beginning with `first_part`."""
@@ -181,7 +183,8 @@ class BackupSecrets:
                 await backups.set_sealed_key(transaction, chain_id, sealed.decode())
             return identity
 
-        return str(pyrage.x25519.Identity.from_str(await self._database.retrying(find_or_make)).to_public())
+        identity = await self._database.retrying(find_or_make)
+        return str(pyrage.x25519.Identity.from_str(identity).to_public())
 
     async def _identity(self, queries: Queries, chain_id: str) -> str:
         return (await self._keys.value(queries, name=key_name(chain_id)) or b"").decode()

@@ -167,7 +167,7 @@ class SecretBroker:
         async def signer_of(name: str) -> tuple[backup_storage.Store, Signer]:
             if (store := await added_stores.named(self._database, name, configured=self._configured_storage)) is None:
                 raise NoSecret(SecretError.NOT_FOUND, "this process has no `[instances] store_url`")
-            # Without signed URLs (`is_signed`) the host gets the password itself, so it must be allowed that secret.
+            # Without signed URLs the host gets the password itself, so it must be allowed that secret.
             if store.authorization and not store.is_signed:
                 await self._check_access(store.authorization, node_id=node_id, allowed=[store.authorization])
             return store, Signer(store, await self.store_login(store), now_ms=now_ms)
@@ -185,7 +185,7 @@ class SecretBroker:
             readable_ids = [backup_id for backup_id, backup in found.items() if node_id in backup.readers]
             return await answers.for_reader(request.ref, readable_ids)
         # A command's backup. The command must name the backup storage's login, rather than the requested reference.
-        _, payload = await self._check_command(
+        _, payload = await self._entitling_command(
             request, node_id=node_id, now_ms=now_ms, ref=backup_storage.AUTHORIZATION_REF
         )
         if isinstance(payload, messages.InstanceVerifyPayload):
@@ -240,11 +240,12 @@ class SecretBroker:
             (name for name, step in HOST_SECRET_FIELDS.items() if step == (request.workflow_id, request.step_id)), None
         )
         if host_field is not None:
-            await self._check_spec(request.ref, host_field=host_field, node_id=node_id, now_ms=now_ms)
+            await self._check_ref_in_host_section(request.ref, host_field=host_field, node_id=node_id, now_ms=now_ms)
             return parse_reference(request.ref)
-        kind, _ = await self._check_command(request, node_id=node_id, now_ms=now_ms)
+        kind, _ = await self._entitling_command(request, node_id=node_id, now_ms=now_ms)
         if kind.internal:
-            # Commands that the control plane itself creates may read machine secrets and one-use secrets.
+            # Commands that the control plane itself creates may read machine secrets and one-use secrets, whose
+            # reserved names `parse_reference` would refuse.
             if request.ref.startswith((STORED_SCHEME + MACHINE_PREFIX, STORED_SCHEME + one_use.PREFIX)):
                 return StoredReference(request.ref.removeprefix(STORED_SCHEME))
         else:
@@ -262,7 +263,7 @@ class SecretBroker:
         if request.allocation_id:
             urls = await self._backups_in_spec(request, node_id=node_id, now_ms=now_ms)
         else:
-            _, payload = await self._check_command(request, node_id=node_id, now_ms=now_ms)
+            _, payload = await self._entitling_command(request, node_id=node_id, now_ms=now_ms)
             urls = [payload.url] if isinstance(payload, messages.InstanceSnapshotPayload) else []
         store = self._configured_storage
         if store is None or not all(map(store.holds, urls)):
@@ -280,7 +281,7 @@ class SecretBroker:
         except Refused as refused:
             raise NoSecret(SecretError.NOT_BOUND, f"the node's spec: {refused.message}") from refused
 
-    async def _check_spec(self, ref: str, *, host_field: str, node_id: str, now_ms: int) -> None:
+    async def _check_ref_in_host_section(self, ref: str, *, host_field: str, node_id: str, now_ms: int) -> None:
         spec = await self._spec(node_id=node_id, now_ms=now_ms)
         if ref not in references_in(getattr(spec.host, host_field)):
             raise NoSecret(SecretError.NOT_BOUND, f"host.{host_field} of the node's spec does not name this reference")
@@ -295,7 +296,7 @@ class SecretBroker:
             error = SecretError.NOT_FOUND if refused.reason == Reason.NOT_FOUND else SecretError.ACCESS_DENIED
             raise NoSecret(error, refused.message) from refused
 
-    async def _check_command(
+    async def _entitling_command(
         self, request: messages.SecretRequest, *, node_id: str, now_ms: int, ref: str = ""
     ) -> tuple[CommandKind, messages.ProtoMessage]:
         """Return the kind and payload of the request's command, or raise `NoSecret`.
@@ -308,7 +309,7 @@ class SecretBroker:
             raise NoSecret(SecretError.NOT_BOUND, f"{request.step_id[:64]} is not a command of this node and batch")
         if command.state not in IN_FLIGHT:
             raise NoSecret(SecretError.NOT_BOUND, f"command {request.step_id} is {command.state.name.lower()}")
-        body = await self._verified(signed, now_ms=now_ms)
+        body = await self._verified_command_body(signed, now_ms=now_ms)
         if (body.command_id, body.node_id) != (request.step_id, node_id):
             raise NoSecret(SecretError.NOT_BOUND, f"command {request.step_id} is not what was signed")
         if now_ms > body.not_after_ms + body.timeout_ms:
@@ -318,7 +319,7 @@ class SecretBroker:
             raise NoSecret(SecretError.NOT_BOUND, f"command {request.step_id} does not name this reference")
         return KINDS[body.kind], payload
 
-    async def _verified(self, signed: commands.SignedBody, *, now_ms: int) -> messages.CommandBody:
+    async def _verified_command_body(self, signed: commands.SignedBody, *, now_ms: int) -> messages.CommandBody:
         bundle = await stored_trust.current(self._database)
         roots = () if bundle is None else trust.read_own(bundle.signed_bundle).content.command_roots
         if not roots or signed.signature is None:

@@ -35,7 +35,7 @@ async def check_references(
     references = sorted(references_in(payload))
     if not references:
         return
-    check_login(caller, root=False)
+    check_login(caller, root=False)  # refuses a token that may run no programs on nodes
     check_not_of_store(references, context.backup_store)
     await check_no_login_of_store(queries, references)
     if context.signing is None:
@@ -96,8 +96,8 @@ def check_unit_rights(
         # names a secret, its token, so every change to it gets here.
         check_login(caller, root=unit == "k8s_join")
         check_not_of_store(references, backup_store)
-        # Each newly added value must look like a reference.
-        if any("://" not in text for text in references - references_in(getattr(held, unit))):
+        added = references - references_in(getattr(held, unit))
+        if any("://" not in text for text in added):
             # Do not quote the value: it may be the secret itself.
             raise refuse(
                 Reason.BAD_REQUEST,
@@ -123,6 +123,7 @@ async def check_node_access(
     for name in names:
         if name not in found:
             raise refuse(Reason.NOT_FOUND, f"there is no secret {name}: `better-compute secrets set {name}`")
+        # A secret with labels is only for the nodes that have all of them.
         required_labels = sorted(found[name].labels.items())
         requirements = tuple(Requirement(key=key, values=(value,)) for key, value in required_labels)
         denied_nodes = await nodes.outside(queries, requirements, node_ids=node_ids) if requirements else []

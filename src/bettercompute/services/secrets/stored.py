@@ -110,8 +110,8 @@ class SecretStore:
     async def reseal(self, context: ServiceContext, *, asked_by: str) -> int:
         """Seal all secrets under the first key, and return how many had another key. Safe to repeat."""
         count = 0
-        while batch := await context.database.retrying(self._reseal_batch):
-            count += batch
+        while resealed := await context.database.retrying(self._reseal_batch):
+            count += resealed
         async with context.database.transaction() as transaction:
             await context.record(
                 transaction, actor=asked_by, action="secret.reseal", target="secrets", details={"resealed": count}

@@ -113,8 +113,8 @@ class Vault:
         except NoSecret as refusal:
             return refusal
         except TimeoutError:
-            limited = time.monotonic() < self._rate_limited_until_s + REQUEST_S
-            cause = "it answers 429, so raise its rate limit quota" if limited else "it is too slow"
+            was_just_rate_limited = time.monotonic() < self._rate_limited_until_s + REQUEST_S
+            cause = "it answers 429, so raise its rate limit quota" if was_just_rate_limited else "it is too slow"
             return NoSecret(SecretError.UNAVAILABLE, f"Vault has not given vault://{path} in {_READ_S:g} s: {cause}")
         finally:
             del self._reads[path]
@@ -170,7 +170,7 @@ class Vault:
             if response.is_server_error:
                 raise _unavailable(response)
             if response.is_success:
-                return False
+                return False  # the token is valid, so its policy has forbidden the read
         return True
 
     async def _get(self, path: str, *, token: str) -> httpx.Response:
@@ -178,7 +178,7 @@ class Vault:
         while True:
             response = await self._request("GET", path, headers={"X-Vault-Token": token})
             if response.is_success and token == self._token:
-                self._login_pause = None
+                self._login_pause = None  # the token works, so end the pause that `_approle_token` set in advance
             if response.status_code != HTTPStatus.PRECONDITION_FAILED or attempts == BEHIND_ATTEMPTS_MAX:
                 return response
             attempts += 1
