@@ -113,7 +113,7 @@ class ReceivedOutput:
 
 
 class BusyCommand(NamedTuple):
-    """A command that the daemon refused BUSY."""
+    """A command that the daemon refused with the status BUSY, and how long to wait before it is sent again."""
 
     key: SessionKey
     command_id: str
@@ -173,10 +173,9 @@ async def store_events(queries: Queries, batches: Sequence[MergedEvents]) -> dic
     `batches` has one item per node and journal. Only a node's current journal gets an ack. In that journal, events
     after a gap are neither written nor acked.
     """
+    events = chain.from_iterable(batch.events for batch in batches)
     # `recovered`: the event has survived a rollback of the journal, and is sent again under a new journal id.
-    seqs, event_ids, types, occurred_at_ms, payloads, recovered = zip(
-        *chain.from_iterable(batch.events for batch in batches), strict=True
-    )
+    seqs, event_ids, types, occurred_at_ms, payloads, recovered = zip(*events, strict=True)
     # For each event, the number of its batch, counted from 1.
     batch_numbers = chain.from_iterable(
         repeat(str(number), len(batch.events)) for number, batch in enumerate(batches, 1)
@@ -255,16 +254,17 @@ async def store_statuses(queries: Queries, statuses: Sequence[MergedStatus]) -> 
     )
     # Have a host's report verified at once, because somebody may be waiting for an instance or a GPU.
     # Other nodes' reports are verified in batches, at the next interval.
-    if any(map(_is_of_a_host, reports.values())):
+    if any(map(_comes_from_host, reports.values())):
         await queries.execute("outbox.notify", channel=channels.HOST_REPORTS, payload="")
 
 
-def _is_of_a_host(report: messages.StatusReport) -> bool:
+def _comes_from_host(report: messages.StatusReport) -> bool:
     """Return whether a report comes from a host. It is only a hint, so its signature need not be verified."""
     if report.instances or report.HasField("volume_storage"):
         return True
     try:
-        return bool(messages.AttestedReportBody.FromString(report.attested.body).room.devices)
+        capacity = messages.AttestedReportBody.FromString(report.attested.body).room
+        return bool(capacity.devices)  # a host without instances may still offer GPUs
     except DecodeError:
         return False
 
@@ -272,15 +272,15 @@ def _is_of_a_host(report: messages.StatusReport) -> bool:
 async def store_output(queries: Queries, pieces: Sequence[ReceivedOutput]) -> None:
     """Write chunks of live output. About the last 64 KiB of each command's latest run are kept."""
     # If a command has started over, drop the output of its earlier runs: first the stored chunks, then this batch's.
-    restart_indexes = {
+    run_start_indexes = {
         (chunk.command_id, chunk.node_id): index for index, chunk in enumerate(pieces) if chunk.begins_run
     }
-    if restart_indexes:
-        await queries.execute("delivery.drop_output", **columns(sorted(restart_indexes), "command_ids", "node_ids"))
+    if run_start_indexes:
+        await queries.execute("delivery.drop_output", **columns(sorted(run_start_indexes), "command_ids", "node_ids"))
     latest_run = [
         chunk
         for index, chunk in enumerate(pieces)
-        if index >= restart_indexes.get((chunk.command_id, chunk.node_id), 0)
+        if index >= run_start_indexes.get((chunk.command_id, chunk.node_id), 0)
     ]
     await queries.execute(
         "delivery.store_output",
@@ -305,7 +305,8 @@ async def dispatch(
     queries: Queries, demands: Sequence[DispatchDemand], *, lease: FencingToken
 ) -> dict[str, list[OutgoingCommand]]:
     """Claim as many commands as the sessions can take, in one statement. Return them by node, in seq order."""
-    # A fleet has few different sets of kinds, so each is sent once, and the lanes name it by its number.
+    # Each demand has the set of command kinds that its session may get (None: all). A fleet has few different sets,
+    # so each is sent once, and the lanes name it by its number.
     kind_sets = dict.fromkeys(demand.kinds for demand in demands if demand.kinds is not None)
     kind_set_numbers = {kinds: number for number, kinds in enumerate(kind_sets, 1)}
     lane_demands = [

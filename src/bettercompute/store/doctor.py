@@ -139,7 +139,10 @@ async def expiring(queries: Queries, *, within_ms: int) -> list[AffectedNode]:
 
 
 async def locked_out(queries: Queries, *, comes_back_ms: int) -> list[AffectedNode]:
-    """Return the disconnected nodes whose last certificate expired more than `comes_back_ms` ago."""
+    """Return the disconnected nodes that can no longer rejoin by themselves.
+
+    Their last certificate expired more than `comes_back_ms` ago, which is the grace period for rejoining.
+    """
     rows = await queries.fetch(
         "doctor.locked_out", comes_back_ms=comes_back_ms, looked_at_max=SCANNED_ROWS_MAX, named_max=NAMED_MAX + 1
     )
@@ -194,7 +197,10 @@ async def not_told(queries: Queries, *, urls: Sequence[str]) -> list[AffectedNod
 
 
 async def hosts_away(queries: Queries, *, fenced: Sequence[str] = ()) -> list[AffectedNode]:
-    """Return the offline nodes that still have instances, not counting lost ones or those that have failed over."""
+    """Return the offline nodes that still have instances that are not lost.
+
+    `fenced` are the ids of fenced hosts. The old copies that a failover has left on them do not count either.
+    """
     rows = await queries.fetch("doctor.hosts_away", fenced=list(fenced), named_max=NAMED_MAX + 1)
     return [AffectedNode(node_id=row["node_id"]) for row in rows]
 
@@ -261,7 +267,7 @@ async def instances_left_over(queries: Queries) -> list[AffectedNode]:
 
 
 def _affected_nodes(rows: Sequence[Row]) -> list[AffectedNode]:
-    """Describe each node by the name of its first affected item and the number of further ones."""
+    """Describe each node by its first affected instance or booking (`name`) and the number of others (`more`)."""
     return [
         AffectedNode(node_id=row["node_id"], about=row["name"] + (f" and {row['more']} more" if row["more"] else ""))
         for row in rows

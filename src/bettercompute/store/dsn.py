@@ -26,12 +26,12 @@ _HOST = re.compile(r"(?:\[(?P<ipv6>[^\]]*)\]|(?P<host>[^:\[\]]*))(?::(?P<port>\d
 _PORT = re.compile(r"[0-9]{1,5}")
 
 # Parameters that the driver accepts in its URL.
-_IN_URL = frozenset(
+_DRIVER_URL_PARAMETERS = frozenset(
     {"service", "sslcert", "sslkey", "sslrootcert", "sslcrl", "sslpassword", "sslnegotiation"}
     | {"ssl_min_protocol_version", "ssl_max_protocol_version"}
 )
 # Parameters that the driver accepts as arguments: libpq's name, and the driver's name.
-_ARGUMENTS = {
+_DRIVER_ARGUMENTS = {
     "user": "user",
     "password": "password",
     "dbname": "database",
@@ -52,8 +52,8 @@ _IGNORED = frozenset(
     | {"load_balance_hosts", "sslcompression", "sslsni", "sslcertmode", "gssdelegation", "timezone"}
     | {"min_protocol_version", "max_protocol_version", "pgbouncer"}
 )
-# Parameters that are ignored if their value is harmless: (harmless values, the fix to print for any other value).
-_HARMLESS: Mapping[str, tuple[frozenset[str], str]] = {
+# Parameters that the driver lacks: (harmless values, which are ignored; the fix to print for any other value).
+_UNSUPPORTED: Mapping[str, tuple[frozenset[str], str]] = {
     "channel_binding": (
         frozenset({"prefer", "disable"}),
         (
@@ -76,8 +76,8 @@ _HARMLESS: Mapping[str, tuple[frozenset[str], str]] = {
 }
 PORT = 5432
 # The characters that need a backslash in libpq's `options`, and the replacement that adds a backslash.
-_ESCAPED = re.compile(r"([\s\\])")
-_BACKSLASH = r"\\\1"
+_SPECIAL_IN_OPTIONS = re.compile(r"([\s\\])")
+_WITH_BACKSLASH = r"\\\1"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -117,20 +117,21 @@ def read(dsn: str) -> Address:
     arguments: dict[str, Any] = {}
     settings: dict[str, str] = {}
     for name, value in parameters.items():
-        if name in _HARMLESS:
-            harmless, fix = _HARMLESS[name]
+        if name in _UNSUPPORTED:
+            harmless, fix = _UNSUPPORTED[name]
             if value not in harmless:
                 raise _refuse(f"{name} is not supported: {fix}")
-        elif name in _IN_URL:
+        elif name in _DRIVER_URL_PARAMETERS:
             in_url[name] = value
-        elif name in _ARGUMENTS:
-            arguments[_ARGUMENTS[name]] = value
+        elif name in _DRIVER_ARGUMENTS:
+            arguments[_DRIVER_ARGUMENTS[name]] = value
         elif name == "options":  # the server reads them only when a connection starts
             arguments["server_settings"] = {name: value}
         elif name not in _IGNORED:
             settings[name] = value
     client_certificate = None
     if in_url.get("sslrootcert") == "system":
+        # To libpq this means the operating system's CAs, whereas the driver would open a file of that name.
         del in_url["sslrootcert"]
         client_certificate = {
             argument: in_url[name] for name, argument in _CERT_CHAIN_ARGUMENTS.items() if name in in_url
@@ -154,16 +155,23 @@ def for_client_program(dsn: str, server: ServerInfo) -> tuple[str, str]:
     """Return the password and libpq's connection string for one server of an address."""
     parameters = _parameters(dsn)
     password = parameters.pop("password", "")
-    libpq_parameters = {name: value for name, value in parameters.items() if name in _IN_URL or name in _ARGUMENTS}
-    settings = [f"-c {name}={_ESCAPED.sub(_BACKSLASH, value)}" for name, value in read(dsn).settings.items()]
+    libpq_parameters = {
+        name: value for name, value in parameters.items() if name in _DRIVER_URL_PARAMETERS or name in _DRIVER_ARGUMENTS
+    }
+    # libpq takes server settings only inside `options`, as `-c name=value`.
+    settings = [f"-c {name}={_escape_option(value)}" for name, value in read(dsn).settings.items()]
     given_options = [parameters["options"]] if "options" in parameters else []
     options = " ".join([*given_options, *settings])
     libpq_parameters |= {"host": server.host, "port": str(server.port), "target_session_attrs": "primary"}
     libpq_parameters |= _non_empty(hostaddr=server.ip, options=options)
     # Escape single quotes and backslashes, because each value goes into single quotes.
-    quoted = {name: re.sub(r"(['\\\\])", _BACKSLASH, value) for name, value in libpq_parameters.items()}
+    quoted = {name: re.sub(r"(['\\\\])", _WITH_BACKSLASH, value) for name, value in libpq_parameters.items()}
     connection = " ".join(f"{name}='{value}'" for name, value in quoted.items())
     return password, connection
+
+
+def _escape_option(value: str) -> str:
+    return _SPECIAL_IN_OPTIONS.sub(_WITH_BACKSLASH, value)
 
 
 def _parameters(dsn: str) -> dict[str, str]:
@@ -205,6 +213,7 @@ def _read_url(rest: str) -> dict[str, str]:
 
 
 def _read_endpoints(endpoints: str) -> dict[str, str]:
+    """Turn a URL's `host:port,host:port` into libpq's comma-separated `host` and `port`."""
     hosts, ports = [], []
     for endpoint in endpoints.split(","):
         match = _HOST.fullmatch(endpoint)
@@ -215,7 +224,7 @@ def _read_endpoints(endpoints: str) -> dict[str, str]:
             )
         hosts.append(unquote(match["ipv6"] or match["host"] or ""))
         ports.append(match["port"] or "")
-    return ({"host": ",".join(hosts)} if any(hosts) else {}) | ({"port": ",".join(ports)} if any(ports) else {})
+    return {name: ",".join(values) for name, values in (("host", hosts), ("port", ports)) if any(values)}
 
 
 def _read_pairs(text: str) -> dict[str, str]:

@@ -53,7 +53,7 @@ CREATE SCHEMA public AUTHORIZATION pg_database_owner;
 GRANT USAGE ON SCHEMA public TO PUBLIC;
 """
 # Without a cluster id, `lost_tail.detect_and_set_holds` treats the database as a dump loaded into another cluster.
-_AS_RESTORED = b"""
+_CLEAR_CLUSTER_ID = b"""
 DO $$ BEGIN
   IF to_regclass('public.database_identity') IS NOT NULL THEN UPDATE public.database_identity SET cluster = ''; END IF;
 END $$;
@@ -130,7 +130,11 @@ async def inspect(dsn: str) -> Facts:
 
 
 async def take_snapshot(dsn: str, *, read: Callable[[], T]) -> tuple[Snapshot, T]:
-    """Take a snapshot and call `read`, both under the lock of key rotations, so that none comes between them."""
+    """Take a snapshot, and return it with the result of `read`.
+
+    A backup passes a `read` that reads the key folder. Both run under the lock of key rotations, so the keys match the
+    snapshot.
+    """
     async with contextlib.AsyncExitStack() as stack:
         connection = await DedicatedConnection.open(dsn, application_name=APPLICATION)
         stack.push_async_callback(connection.close)
@@ -149,7 +153,7 @@ async def take_snapshot(dsn: str, *, read: Callable[[], T]) -> tuple[Snapshot, T
             schema=row["schema"],
             created_at=datetime.fromtimestamp(row["created_s"] or 0, UTC).isoformat(),
             queries=transaction,
-            transaction=stack.pop_all(),
+            transaction=stack.pop_all(),  # keeps the transaction and the connection open until `Snapshot.release`
         )
         return snapshot, read_result
 
@@ -236,7 +240,7 @@ def load(dsn: str, source: IO[bytes], *, dumped_by: int, into: Facts, as_restore
                 # If pg_restore has failed, no COMMIT is sent, and the server rolls everything back.
                 if pg_restore.wait() == 0:
                     if as_restored:
-                        psql.stdin.write(_AS_RESTORED)
+                        psql.stdin.write(_CLEAR_CLUSTER_ID)
                     psql.stdin.write(_COMMIT_AND_ANALYZE)
         except BaseException:
             psql.kill()

@@ -151,7 +151,7 @@ class EmbeddedPostgres:
         self._owner = _server_owner(data_dir)
         self._new_cluster = data_dir / "cluster.new"
         self._socket_dir = Path()
-        self._lock = -1
+        self._lock_fd = -1
         self._process: subprocess.Popen[bytes] | None = None
 
     @property
@@ -189,7 +189,7 @@ class EmbeddedPostgres:
 
     def _start(self, programs: Path) -> None:
         self._process = None
-        self._lock = _take_lock(self.data_dir)
+        self._lock_fd = _take_lock(self.data_dir)
         try:
             bin_dir = self._accessible_bin_dir(programs)
             self._socket_dir = _make_socket_dir(self.data_dir, self._owner)
@@ -199,13 +199,13 @@ class EmbeddedPostgres:
                 self._wait_ready(self._process)
                 self._discard_previous()
             except BaseException:
-                self.stop()
+                self.stop()  # before the rollback of an upgrade, which deletes the new server's data
                 self._restore_previous()
                 shutil.rmtree(self._socket_dir, ignore_errors=True)
                 raise
         finally:
             # The server has inherited the lock, and keeps it even if this process ends first.
-            os.close(self._lock)
+            os.close(self._lock_fd)
             _chown_like(self.data_dir, *(path for path in self.data_dir.iterdir() if path.is_file()))
 
     def stop(self) -> None:
@@ -279,7 +279,7 @@ class EmbeddedPostgres:
             self._cluster,
             "--new-datadir",
             self._new_cluster,
-            then=_RUN_AND_STOP_SERVERS,
+            runner_code=_RUN_AND_STOP_SERVERS,
         )
         self._cluster.rename(self.data_dir / PREVIOUS)
         self._new_cluster.rename(self._cluster)
@@ -298,24 +298,26 @@ class EmbeddedPostgres:
             (self.data_dir / PREVIOUS).rename(self.data_dir / SUPERSEDED)
         shutil.rmtree(self.data_dir / SUPERSEDED, ignore_errors=True)
 
-    def _run_tool(self, argv: list[str], *rest: str | Path, stdin_text: str = "", then: str = _EXEC_COMMAND) -> str:
+    def _run_tool(
+        self, argv: list[str], *arguments: str | Path, stdin_text: str = "", runner_code: str = _EXEC_COMMAND
+    ) -> str:
         """Run one of the server's tools and return its output. If the tool fails, the error contains the output.
 
-        Each Path in `rest` is a folder. The tool gets it as a path under /proc/self/fd, which works even if its user
-        cannot enter the parent folders. `then` is the Python code that runs the tool, after `_LAUNCHER`.
+        `arguments` follow `argv`. Each Path among them is a folder, which the tool gets as a `_descriptor_path`.
+        `runner_code` is the Python code that runs the tool, after `_LAUNCHER`.
         """
-        folders = {path: os.open(path, os.O_RDONLY | os.O_DIRECTORY) for path in rest if isinstance(path, Path)}
+        folder_fds = {path: os.open(path, os.O_RDONLY | os.O_DIRECTORY) for path in arguments if isinstance(path, Path)}
         try:
-            command = [
-                *argv,
-                *(_descriptor_path(folders[argument]) if isinstance(argument, Path) else argument for argument in rest),
+            command = argv + [
+                _descriptor_path(folder_fds[argument]) if isinstance(argument, Path) else argument
+                for argument in arguments
             ]
             process = subprocess.Popen(
-                _launcher_argv(command, self._owner, then=then),
+                _launcher_argv(command, self._owner, runner_code=runner_code),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
-                pass_fds=(*folders.values(), self._lock),
+                pass_fds=(*folder_fds.values(), self._lock_fd),
                 env=_server_environment(),
                 # The server's user must be able to write here, because pg_upgrade creates a script.
                 cwd=self._socket_dir,
@@ -327,8 +329,8 @@ class EmbeddedPostgres:
                 _stop_process(process)
                 raise
         finally:
-            for folder in folders.values():
-                os.close(folder)
+            for folder_fd in folder_fds.values():
+                os.close(folder_fd)
         if process.returncode != 0 or "FATAL" in output or "ERROR" in output:
             raise Unavailable(
                 f"{Path(argv[0]).name} could not prepare {self.data_dir}: {output[-2000:]}", reason=Reason.DATABASE
@@ -365,7 +367,7 @@ class EmbeddedPostgres:
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
-                    pass_fds=(folder, self._lock),
+                    pass_fds=(folder, self._lock_fd),
                     env=_server_environment(),
                     cwd="/",
                     # Ctrl-C in a terminal must not reach the server. This process stops it after its clients have
@@ -468,9 +470,9 @@ def remove_socket_folder(data_dir: Path) -> None:
             shutil.rmtree(folder, ignore_errors=True)
 
 
-def _launcher_argv(command: list[str], owner: _Owner, *, then: str = _EXEC_COMMAND) -> list[str]:
+def _launcher_argv(command: list[str], owner: _Owner, *, runner_code: str = _EXEC_COMMAND) -> list[str]:
     return [
-        *(sys.executable, "-I", "-S", "-c", _LAUNCHER + then),
+        *(sys.executable, "-I", "-S", "-c", _LAUNCHER + runner_code),
         *(str(os.getpid()), str(owner.user), str(owner.group)),
         *command,
     ]
@@ -503,7 +505,7 @@ def _server_owner(data_dir: Path) -> _Owner:
     is_root = os.getuid() == 0
     user = data_dir.stat().st_uid if is_root else os.getuid()
     try:
-        entry = pwd.getpwnam(UNPRIVILEGED_USER) if user == 0 else pwd.getpwuid(user)
+        account = pwd.getpwnam(UNPRIVILEGED_USER) if user == 0 else pwd.getpwuid(user)
     except KeyError:
         why = f"there is no user {UNPRIVILEGED_USER}" if user == 0 else f"user id {user} has no name here"
         raise refuse(
@@ -511,7 +513,7 @@ def _server_owner(data_dir: Path) -> _Owner:
             f"PostgreSQL cannot run as root or as a user without a name, and {why}: start better-compute as an "
             "ordinary user that /etc/passwd knows, or give it a dsn",
         ) from None
-    return _Owner(entry.pw_uid, entry.pw_gid if is_root else os.getgid())
+    return _Owner(account.pw_uid, account.pw_gid if is_root else os.getgid())
 
 
 def _chown_like(folder: Path, *paths: Path) -> None:
@@ -584,7 +586,7 @@ def _socket_dir_in_state(cluster: Path, states: set[str], *, process_id: int | N
     if len(lines) < 8:
         return None
     pid, socket_dir, state = lines[0].strip(), lines[4].strip(), lines[7].strip()  # see src/include/utils/pidfile.h
-    if state not in states or process_id not in {None, int(pid)}:  # None accepts any process
+    if state not in states or process_id not in {None, int(pid)}:  # `process_id=None` accepts any server
         return None
     if not Path(f"/proc/{pid}").exists():
         return None
@@ -610,12 +612,12 @@ def _make_socket_dir(data_dir: Path, owner: _Owner) -> Path:
         try:
             folder.mkdir(mode=0o700)
         except OSError:
-            pass
+            pass  # the name is no longer usable, as when another user has taken it: choose a new one below
         else:
             os.chown(folder, owner.user, owner.group)
             return folder
-    short = SHORT_TEMPORARY if os.access(SHORT_TEMPORARY, os.W_OK) else None
-    folder = Path(tempfile.mkdtemp(prefix=SOCKET_PREFIX, dir=short))
+    parent = SHORT_TEMPORARY if os.access(SHORT_TEMPORARY, os.W_OK) else None  # None: TMPDIR
+    folder = Path(tempfile.mkdtemp(prefix=SOCKET_PREFIX, dir=parent))
     os.chown(folder, owner.user, owner.group)
     note.write_text(f"{folder}\n", encoding="utf-8")
     return folder

@@ -31,7 +31,7 @@ APPLICATION: Final = "better-compute db continuous"
 _COMMIT_AND_GET_POSITION: Final = "SELECT (pg_logical_emit_message(true, 'mark', '') - '0/0')::bigint AS position"
 _FINGERPRINT: Final = """SELECT encode(sha256(convert_to($1, 'UTF8') || pg_read_binary_file($1, $2, $3, true)), 'hex')
     AS digest"""
-_END_SENDER: Final = "SELECT pg_terminate_backend(active_pid, 5000) FROM pg_replication_slots WHERE slot_name = $1"
+_KILL_WAL_SENDER: Final = "SELECT pg_terminate_backend(active_pid, 5000) FROM pg_replication_slots WHERE slot_name = $1"
 _DROP_SLOT: Final = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1"
 
 
@@ -54,7 +54,10 @@ async def _fingerprint(connection: DedicatedConnection, end: int) -> str:
 
 
 async def may_continue(connection: DedicatedConnection, end: int, *, fingerprint: str) -> bool:
-    """Return whether the database's log can be the one that was saved up to `end`."""
+    """Return whether the database's log may continue a backup that ends at the position `end` with this fingerprint.
+
+    It may not if the database was put back to an earlier state, and has written a different log since.
+    """
     if fingerprint and (found := await _fingerprint(connection, end)):
         return found == fingerprint
     # No fingerprints can be compared, so check only that the log has reached `end`.
@@ -78,8 +81,8 @@ class Receiver:
     async def mark(self, series: str) -> int:
         """Commit a transaction, then write a mark for this series, and return the position at which the mark ends.
 
-        A replay needs both: it must end exactly at a record, and only a later commit shows that it has reached a given
-        time.
+        A restore needs the mark, because a replay must end exactly at a record. It needs the commit, because a replay
+        to a point in time stops only when it finds a commit after that time.
         """
         async with self._connection_lock:
             await self._connection.query(_COMMIT_AND_GET_POSITION)
@@ -166,15 +169,16 @@ async def base_backup(dsn: str) -> AsyncGenerator[bytes]:
         try:
             while True:
                 yield await process.stdout.readexactly(_PART_BYTES)
-        except asyncio.IncompleteReadError as rest:
+        except asyncio.IncompleteReadError as end_of_output:
             if await process.wait() != 0:
                 raise await _failure("pg_basebackup", process) from None
-            yield rest.partial
+            yield end_of_output.partial
 
 
 async def _drop_slot(connection: DedicatedConnection) -> None:
-    with contextlib.suppress(BetterComputeError):  # `max_slot_wal_keep_size` bounds a slot that stays
-        await connection.query(_END_SENDER, _SLOT)
+    # A failure does no harm: `max_slot_wal_keep_size` limits how much log a leftover slot keeps on disk.
+    with contextlib.suppress(BetterComputeError):
+        await connection.query(_KILL_WAL_SENDER, _SLOT)
         await connection.query(_DROP_SLOT, _SLOT)
 
 

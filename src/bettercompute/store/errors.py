@@ -57,7 +57,7 @@ POOLER_IS_FULL = (
     "need together (docs/install/postgresql.md), or lower `database.pool_size`; if the pool is large enough, check "
     "that the pooler reaches PostgreSQL"
 )
-# Errors while connecting, and their fixes. An administrator may be changing the password, so each may be transient.
+# Fixes for errors while connecting, by SQLSTATE. All count as transient: an administrator may be changing the password.
 _CONNECT_ERRORS = {
     "28P01": "correct user and password in `database.dsn`",
     "28000": "correct the user in `database.dsn`, or allow it in the server's pg_hba.conf",
@@ -86,7 +86,7 @@ logging.getLogger("asyncpg.pool").addFilter(_WithoutTraceback())
 
 @contextlib.contextmanager
 def translate_errors(*, connecting_to: str = "") -> Iterator[None]:
-    """Translate asyncpg's errors."""
+    """Translate asyncpg's errors. `connecting_to` is the host to name if a new connection cannot reach it."""
     try:
         yield
     except asyncpg.PostgresError as error:
@@ -118,14 +118,14 @@ def connecting(server: Mapping[str, Any]) -> Iterator[None]:
     try:
         with translate_errors(connecting_to=server.get("host", "the host that the environment names")):
             yield
-    except StatementFailed as failure:
+    except StatementFailed as failure:  # the server has answered with an error, such as a wrong password
         fix = _CONNECT_ERRORS.get(failure.sqlstate, "see the server's log")
         if "Peer authentication" in str(failure.__cause__):
             fix = f"run the command as the service's user (`runuser -u better-compute -- ...`), or {fix}"
         raise Unavailable(
             f"the database refused the connection: {failure.__cause__}: {fix}", reason=Reason.DATABASE
         ) from failure
-    except (Bug, ValueError) as error:
+    except (Bug, ValueError) as error:  # the driver has rejected its arguments, which come from the address
         cause = str(error.__cause__ or error).partition("\n")[0]
         if "root certificate" in cause:
             cause += (

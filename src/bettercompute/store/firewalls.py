@@ -126,7 +126,7 @@ async def members(queries: Queries, firewall_id: str, *, owner: str | None) -> l
 
 
 async def remove_instance_from_all(transaction: Transaction, instance_id: str) -> None:
-    """Take an instance out of all firewalls, and delete the record of which firewalls its rules name."""
+    """Take an instance out of all firewalls, and forget which ones its rules name. `set_members` explains `is_news`."""
     await transaction.execute("firewalls.leave", instance_ids=[instance_id], is_news=True)
     await firewall_sources.set_references(transaction, instance_id, owner="", names=())
 
@@ -136,8 +136,8 @@ async def set_members(
 ) -> None:
     """Make instances members of exactly the firewalls that their specs list.
 
-    Pass `is_news=False` if only firewall versions have changed. Hosts whose rules refer to these firewalls then get no
-    new spec.
+    A rule may name a firewall as its source, which stands for the addresses of that firewall's members. With `is_news`,
+    the hosts of such rules get a new spec (see `firewall_sources`). Pass False if only firewall versions have changed.
     """
     await transaction.execute("firewalls.leave", instance_ids=[spec.instance_id for spec in entries], is_news=is_news)
     rows = [
@@ -147,6 +147,7 @@ async def set_members(
     ]
     if rows:
         firewall_ids, instance_ids, owners, versions = map(list, zip(*rows, strict=True))
+        # Each member's own IP prefixes, for the rules that name its firewall as their source.
         prefixes = {spec.instance_id: json_columns.encode(prefixes_of(spec)) for spec in entries if spec.firewalls}
         await transaction.execute(
             "firewalls.join",
@@ -170,14 +171,14 @@ async def list_version_mismatches(queries: Queries, *, at_most: int) -> list[Ver
 
 
 async def begin_update(transaction: Transaction, firewall: Firewall, *, asked_by: str, why: str) -> None:
-    """Let the controller give this version to all members, and wake it after the commit."""
+    """Queue an update of all members to this version. The commit wakes `controllers.instances`, which runs it."""
     version = {"firewall_id": firewall.firewall_id, "changed_at_ms": firewall.changed_at_ms}
     await transaction.execute("firewalls.begin_update", **version, asked_by=asked_by, why=why)
     notify_after_commit(transaction, {channels.CAPACITY: [""]})
 
 
 async def claim_update(queries: Queries, *, for_ms: int) -> list[str]:
-    """Return the id of the firewall whose update has waited longest, if any. Postpone it by `for_ms`."""
+    """Claim the update that has waited longest, by postponing it for `for_ms`. Return its firewall's id, or []."""
     return [row["firewall_id"] for row in await queries.fetch("firewalls.claim_update", for_ms=for_ms)]
 
 

@@ -47,7 +47,7 @@ class Build:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NewImage:
-    """A name for a file."""
+    """An image before it is stored: a name for a file, and what is known of the system in it."""
 
     name: str
     url: str
@@ -154,12 +154,7 @@ async def insert(queries: Queries, image: NewImage) -> bool:
     values = {name: getattr(image, name) for name in NewImage.__dataclass_fields__}
     values["volumes"] = [volume.SerializeToString() for volume in image.volumes]
     values["labels"] = json_columns.encode(dict(image.labels))
-    values["previous_system"] = None
-    if (previous := image.previous) is not None:
-        fields = asdict(previous) | {"sha256": previous.sha256.hex()}
-        # These have a column of their own, because release 0.5.0 fails on an unknown key in `previous`.
-        values["previous_system"] = json.dumps({name: fields.pop(name) for name in ("os", "licences")})
-        values["previous"] = json.dumps(fields)
+    values |= _previous_build_columns(image.previous)
     return await queries.fetch_one("images.insert", **values) is not None
 
 
@@ -219,13 +214,13 @@ async def delete_unused(transaction: Transaction, names: Sequence[str], *, also_
     """
     if not names:
         return []
-    locked = [row["name"] for row in await transaction.fetch("images.lock_free", names=list(names))]
-    if not locked:
+    locked_by_us = [row["name"] for row in await transaction.fetch("images.lock_free", names=list(names))]
+    if not locked_by_us:
         return []
     if not also_used:
-        return sorted(row["name"] for row in await transaction.fetch("images.delete_unused", names=locked))
+        return sorted(row["name"] for row in await transaction.fetch("images.delete_unused", names=locked_by_us))
     deleted = []
-    for name in sorted(locked):
+    for name in sorted(locked_by_us):
         existed = await delete(transaction, name)
         if existed:
             deleted.append(name)
@@ -287,13 +282,28 @@ async def levels_by_image_name(queries: Queries, sha256: bytes) -> dict[str, int
 
 
 def _image(row: Row) -> Image:
-    volumes = tuple(map(messages.InstanceVolume.FromString, row["volumes"]))
-    columns = dict[str, Any](row)
-    previous, previous_system = None, columns.pop("previous_system")
-    if row["previous"] is not None:
-        # A field that is missing from the stored previous build takes the value of the current build.
-        fields = {name: row[name] for name in Build.__dataclass_fields__} | json.loads(row["previous"])
-        fields |= json.loads(previous_system or "{}")
-        previous = Build(**fields | {"sha256": bytes.fromhex(fields["sha256"]), "licences": tuple(fields["licences"])})
-    decoded = {"volumes": volumes, "previous": previous, "labels": json_columns.decode(row["labels"])}
-    return Image(**dict[str, Any](columns, **decoded, licences=tuple(row["licences"])))
+    values = dict[str, Any](row)
+    del values["previous_system"]
+    values["volumes"] = tuple(map(messages.InstanceVolume.FromString, row["volumes"]))
+    values["previous"] = _previous_build(row)
+    values["labels"] = json_columns.decode(row["labels"])
+    values["licences"] = tuple(row["licences"])
+    return Image(**values)
+
+
+def _previous_build_columns(previous: Build | None) -> dict[str, str | None]:
+    """Encode a build as two JSON columns. Release 0.5.0 would fail on the keys `os` and `licences` in `previous`."""
+    if previous is None:
+        return {"previous": None, "previous_system": None}
+    fields = asdict(previous) | {"sha256": previous.sha256.hex()}
+    system_fields = {name: fields.pop(name) for name in ("os", "licences")}
+    return {"previous": json.dumps(fields), "previous_system": json.dumps(system_fields)}
+
+
+def _previous_build(row: Row) -> Build | None:
+    """Decode what `_previous_build_columns` wrote. A missing field takes the value of the current build."""
+    if row["previous"] is None:
+        return None
+    current = {name: row[name] for name in Build.__dataclass_fields__}
+    fields = current | json.loads(row["previous"]) | json.loads(row["previous_system"] or "{}")
+    return Build(**fields | {"sha256": bytes.fromhex(fields["sha256"]), "licences": tuple(fields["licences"])})

@@ -31,6 +31,7 @@ __all__ = [
 ]
 
 _INSTANCE_PREFIX: Final = "instance/"
+_AFTER_EVERY_ID: Final = "g"  # ids are hexadecimal
 # The fields that have no column, and are stored in the `data` column beside the workflow type's own fields.
 _IN_DATA: Final = ("node_ids", "asked_by", "step", "cancelled_by", "stays_stopped")
 
@@ -88,9 +89,9 @@ async def update(transaction: Transaction, workflow: Workflow) -> Workflow:
 
 async def supersede(transaction: Transaction, subject: str) -> None:
     """Cancel the running workflow of a locked subject, if it has one, because a later request replaces it."""
-    last = (await latest_of(transaction, [subject])).get(subject)
-    if last is not None and last.state is WorkflowState.RUNNING:
-        await update(transaction, replace(last, state=WorkflowState.CANCELLED, reason="superseded", message=""))
+    newest = (await latest_of(transaction, [subject])).get(subject)
+    if newest is not None and newest.state is WorkflowState.RUNNING:
+        await update(transaction, replace(newest, state=WorkflowState.CANCELLED, reason="superseded", message=""))
 
 
 async def get(queries: Queries, workflow_id: str) -> Workflow | None:
@@ -133,30 +134,32 @@ async def latest(
 async def latest_of(
     queries: Queries, subjects: Sequence[str], *, workflow_type: str | None = None
 ) -> dict[str, Workflow]:
-    """Like `latest`, by subject."""
+    """Return, by subject, the running workflow or else the newest."""
     rows = await queries.fetch("instance_workflows.latest", subjects=subjects, type=workflow_type) if subjects else []
     return {workflow.subject: workflow for workflow in map(from_row, rows)}
 
 
 async def list_page(queries: Queries, instance_id: str, *, before: str | None, page_size: int) -> list[Workflow]:
     """Return an instance's workflows, the newest first."""
-    # "g" sorts after every id.
     rows = await queries.fetch(
         "instance_workflows.list_page",
         subject=_INSTANCE_PREFIX + instance_id,
-        before=before or "g",
+        before=before or _AFTER_EVERY_ID,
         page_size=page_size,
     )
     return [from_row(row) for row in rows]
 
 
 async def open_ids(queries: Queries, *, types: Sequence[str]) -> list[str]:
-    """Return the ids of the running workflows of these types, except those that only wait for a host."""
+    """Return the ids of the running workflows of these types that may need a step.
+
+    This leaves out a backup while its host works on it, and the reassignment of an IP address that a host still uses.
+    """
     return [row["workflow_id"] for row in await queries.fetch("instance_workflows.open", types=list(types))]
 
 
 async def running_of_type(queries: Queries, workflow_type: str) -> list[Workflow]:
-    """Return the workflows of `open_ids`, the oldest first."""
+    """Return the running workflows of a type, the oldest first, except those that `open_ids` leaves out."""
     workflow_ids = await open_ids(queries, types=[workflow_type])
     rows = await queries.fetch("instance_workflows.get_many", workflow_ids=workflow_ids) if workflow_ids else []
     return [from_row(row) for row in rows]
@@ -190,9 +193,11 @@ def _arguments(workflow: Workflow) -> dict[str, Any]:
 
 def from_row(row: Row) -> Workflow:
     """Return the workflow in a row."""
-    data, subject = json_columns.decode(row["data"]), row["subject"]
+    subject = row["subject"]
+    data = json_columns.decode(row["data"])
+    common_fields = {name: data.pop(name) for name in _IN_DATA}  # leaves only the type's own fields in `data`
     return Workflow(
-        **{name: data.pop(name) for name in _IN_DATA},
+        **common_fields,
         **{name: row[name] for name in ("workflow_id", "type", "reason", "message", "started_at_ms", "ended_at_ms")},
         subject=subject,
         instance_id=subject.removeprefix(_INSTANCE_PREFIX) if subject.startswith(_INSTANCE_PREFIX) else "",

@@ -62,8 +62,7 @@ __all__ = [
 
 OUT_OF_STEP: Final = "InstancesOutOfStep"
 """The condition of a host whose report cannot be applied completely, or whose section cannot be published."""
-# Sorts after every id.
-_LAST_ID: Final = "g"
+_AFTER_EVERY_ID: Final = "g"  # ids are hexadecimal
 # An IP address or the start of one: hex digits with at least one dot or colon.
 _LIKE_AN_ADDRESS: Final = re.compile(r"[0-9a-f]*[.:][0-9a-f.:]*")
 # The quota counts that each instance's row stores: the fields of `Holding` before `backups`.
@@ -114,7 +113,10 @@ class Instance:
     site: str = ""
     """The site of its host."""
     steady_since_ms: int | None = None
-    """Since when it has been running, or stopped, ignoring changes that needed no restart. None: no such change."""
+    """Since when it has been running or stopped, if a change that needs no restart has come since. Otherwise None.
+
+    While the host applies such a change, `state` is `starting` or `stopping`. See `steady_state`.
+    """
     provisioning: bool = False
     """It has been in no state but `starting` and `failed`."""
     outdated: bool = False
@@ -176,7 +178,7 @@ class Host:
 
     enabled: bool
     statement: messages.AttestedReportBody | None
-    """Its newest report whose signature was verified."""
+    """The host's newest report whose signature was verified."""
     problem: str
     """The reason and message of the condition that was passed to `host`. Empty: that condition is not true."""
     now_ms: int
@@ -229,16 +231,14 @@ async def get(queries: Queries, instance_id: str) -> Instance | None:
 async def get_many(queries: Queries, instance_ids: Sequence[str]) -> list[Instance]:
     """Return those of these instances that exist, ordered by id."""
     rows = await queries.fetch("instances.get", instance_ids=list(instance_ids)) if instance_ids else []
-    return [
-        Instance(
-            **dict[str, Any](
-                {name: row[name] for name in Instance.__dataclass_fields__},
-                entry=messages.InstanceSpec.FromString(row["entry"]),
-                state=State(row["state"]),
-            )
-        )
-        for row in rows
-    ]
+    return [_instance(row) for row in rows]
+
+
+def _instance(row: Row) -> Instance:
+    values: dict[str, Any] = {name: row[name] for name in Instance.__dataclass_fields__}
+    values["entry"] = messages.InstanceSpec.FromString(row["entry"])
+    values["state"] = State(row["state"])
+    return Instance(**values)
 
 
 async def failed_with_image(queries: Queries, sha256: bytes = b"") -> list[Instance]:
@@ -274,9 +274,9 @@ async def list_page(
         "label_terms": json.dumps(list(label_terms)) if label_terms else None,
         "search": search or None,
         "steady": steady,
-        "found_ids": await _with_address(database, search, scope) if _LIKE_AN_ADDRESS.fullmatch(search) else [],
+        "found_ids": await _ids_with_address(database, search, scope) if _LIKE_AN_ADDRESS.fullmatch(search) else [],
     }
-    rows = await _search(
+    rows = await _fetch_with_custom_plan(
         database, "instances.choose", after=after, beginning="", page_size=page_size, reference=reference, **filters
     )
     return await get_many(database, [row["instance_id"] for row in rows])
@@ -303,17 +303,18 @@ async def named(queries: Queries, name: str, *, owner: str | None) -> dict[str, 
 
 async def with_uuid(queries: Queries, uuid: str) -> list[Instance]:
     """Return the instances that are not deleted and whose guests see this UUID."""
-    found = await _mentioning(queries, uuid)
+    candidate_ids = await _ids_mentioning(queries, uuid)
     # A spec need not contain the UUID: by default, it is derived from the id of the instance's first allocation.
     if hardware.may_be_first_uuid(uuid):
         rows = await queries.fetch("instances.allocations")
-        found += [row["instance_id"] for row in rows if hardware.first_uuid(row["allocation_id"]) == uuid]
-    return [instance for instance in await get_many(queries, found) if hardware.machine_uuid(instance.entry) == uuid]
+        candidate_ids += [row["instance_id"] for row in rows if hardware.first_uuid(row["allocation_id"]) == uuid]
+    candidates = await get_many(queries, candidate_ids)
+    return [instance for instance in candidates if hardware.machine_uuid(instance.entry) == uuid]
 
 
 async def with_mac_address(queries: Queries, mac_address: str) -> list[Instance]:
     """Return the instances that are not deleted and whose first NIC has this MAC address."""
-    found = await get_many(queries, await _mentioning(queries, mac_address))
+    found = await get_many(queries, await _ids_mentioning(queries, mac_address))
     return [
         instance for instance in found if any(network.mac_address == mac_address for network in instance.entry.networks)
     ]
@@ -470,7 +471,7 @@ async def set_given_up(transaction: Transaction, allocation_ids: Sequence[str], 
 
 
 async def mark_out_of_step(transaction: Transaction, *, condition: str) -> None:
-    """Make the controller process the reports of the hosts with this condition again."""
+    """Mark the hosts that already have this condition, so that the controller processes their reports again."""
     await transaction.execute("instances.mark_out_of_step", condition=condition)
 
 
@@ -541,14 +542,15 @@ async def usage(
     """Return usage by instance and day. `until_day` is exclusive."""
     # The query reads a range of ids. For one instance, that range begins and ends at its id.
     after_id, after_day = max(after, (instance_id or "", date.min))
+    # A customer still sees the usage of a transferred instance for the days before the transfer.
     former_ids = [] if scope.owner is None else await transfers.list_transferred_from(database, scope.owner)
-    rows = await _search(
+    rows = await _fetch_with_custom_plan(
         database,
         "instances.usage",
         former_ids=former_ids or None,
         after_id=after_id,
         after_day=after_day,
-        last_id=instance_id or _LAST_ID,
+        last_id=instance_id or _AFTER_EVERY_ID,
         from_day=from_day,
         until_day=until_day,
         page_size=page_size,
@@ -562,22 +564,24 @@ async def delete_ended(queries: Queries, *, older_than_ms: int, batch_size: int)
     return len(await queries.fetch("instances.delete_ended", older_than_ms=older_than_ms, batch_size=batch_size))
 
 
-async def _mentioning(queries: Queries, text: str) -> list[str]:
+async def _ids_mentioning(queries: Queries, text: str) -> list[str]:
     """Return the ids of the instances that are not deleted and whose serialized spec contains this text."""
     return [row["instance_id"] for row in await queries.fetch("instances.mentioning", text=text.encode())]
 
 
-async def _with_address(database: Database, text: str, scope: Scope) -> list[str]:
+async def _ids_with_address(database: Database, text: str, scope: Scope) -> list[str]:
     """Return the ids of the instances that have the IP address `text`. An incomplete address matches as a prefix."""
     try:
         address = str(ip_address(text))
     except ValueError:
         address = None
-    rows = await _search(database, "instances.with_address", owner=scope.owner, address=address, beginning=text)
+    rows = await _fetch_with_custom_plan(
+        database, "instances.with_address", owner=scope.owner, address=address, beginning=text
+    )
     return [row["instance_id"] for row in rows]
 
 
-async def _search(database: Database, statement: str, /, **arguments: object) -> list[Row]:
+async def _fetch_with_custom_plan(database: Database, statement: str, /, **arguments: object) -> list[Row]:
     """Run a statement with optional filters under a custom plan, because a generic plan would take seconds."""
     async with database.transaction() as transaction:
         await transaction.execute("instances.plan_for_arguments")

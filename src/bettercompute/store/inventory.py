@@ -78,9 +78,9 @@ async def record_hashes(transaction: Queries, hashes: Mapping[str, Mapping[str, 
         return
     await transaction.execute(
         "inventory.record_hashes",
-        node_ids=[row[0] for row in rows],
-        sections=[row[1] for row in rows],
-        hashes=[row[2] for row in rows],
+        node_ids=[node_id for node_id, _, _ in rows],
+        sections=[section for _, section, _ in rows],
+        hashes=[sha256 for _, _, sha256 in rows],
     )
 
 

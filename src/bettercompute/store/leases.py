@@ -71,9 +71,9 @@ class RenewedLease:
     timeline: str
     """PostgreSQL's timeline. Empty if the server does not report it."""
     stamp: bytes = b""
-    """The newest mark of the database's history, by which the gateway detects lost commits. It may be empty.
+    """The newest stamp of the database's history (see `store.history_stamps`). It may be empty.
 
-    See `store.history_stamps`.
+    The gateway passes it to its next renewal. If the database no longer has it, the database has lost commits.
     """
     lacks_stamp: bool = False
     """The database has lost the stamp that the gateway had."""
@@ -95,6 +95,7 @@ class Arrivals:
     arrived: int
     """Connected to another gateway."""
     missing: int
+    """Not connected again yet."""
     names: list[str]
     """The first `HELD_NAMES_MAX` of the missing nodes."""
     old_daemons: list[str]

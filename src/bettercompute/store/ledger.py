@@ -64,7 +64,8 @@ class LedgerState:
     @property
     def unclosed_day(self) -> date:
         """Return the first day that may get more lines."""
-        return self.open_day - timedelta(days=0 if self.closing_step is None else 1)
+        is_closing = self.closing_step is not None
+        return self.open_day - timedelta(days=1) if is_closing else self.open_day
 
 
 class StoredTotal(NamedTuple):
@@ -139,8 +140,9 @@ async def lines(
     page_size: int,
     owner_prefix: str | None = None,
 ) -> dict[int, Line]:
-    """Return the lines after a day and a position, by their positions."""
-    period = {"after_day": after[0], "after_position": after[1], "until_day": until_day}
+    """Return a page of lines, by their positions in the ledger. `after` is the cursor: a day and a position."""
+    after_day, after_position = after
+    period = {"after_day": after_day, "after_position": after_position, "until_day": until_day}
     async with database.transaction() as transaction:
         await _use_custom_plans(transaction)
         rows = await transaction.fetch(
@@ -211,8 +213,13 @@ async def traffic(
 async def delete_old(queries: Queries, *, older_than_ms: int, batch_size: int) -> int:
     """Delete one batch each of old lines, totals, covers and orders. Return the size of the largest batch."""
     batch = {"older_than_ms": older_than_ms, "batch_size": batch_size}
-    names = ("ledger.delete_old_lines", "ledger.delete_old_totals", "covers.delete_old", "covers.delete_old_orders")
-    return max([len(await queries.fetch(name, **batch)) for name in names])
+    statements = (
+        "ledger.delete_old_lines",
+        "ledger.delete_old_totals",
+        "covers.delete_old",
+        "covers.delete_old_orders",
+    )
+    return max([len(await queries.fetch(statement, **batch)) for statement in statements])
 
 
 def _line(row: Row) -> Line:
@@ -226,8 +233,9 @@ def _item(row: Row) -> InvoiceItem:
         return InvoiceItem(charge, row["covered"], row["service"])
     # Release 0.5.0 and older did not store `covered`. Derive it from what was saved at the upgrade: the order of the
     # customer's whole account (`unmarked_account`), or the instance's spec (`unmarked_entry`).
-    if row["unmarked_account"] or not charge.reference:
-        return InvoiceItem(charge, covered=False, service=row["unmarked_account"] or "")
+    account_order = row["unmarked_account"] or ""
+    if account_order or not charge.reference:  # `reference` is the instance's own order
+        return InvoiceItem(charge, covered=False, service=account_order)
     spec = None if row["unmarked_entry"] is None else messages.InstanceSpec.FromString(row["unmarked_entry"])
     return InvoiceItem(charge, order_coverage.was_covered(charge, spec), charge.reference)
 

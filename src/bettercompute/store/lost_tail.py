@@ -93,36 +93,38 @@ async def detect_and_set_holds(
             await recovery.end_all_sessions(transaction)
         elif recovered or is_new_timeline:
             _log.warning("the database is on a new timeline: see `better-compute recovery list`")
-            since_ms = identity["known_until_ms"]
+            since_ms = identity["known_until_ms"]  # the last run of a worker that the database still records
             lost = LostTime(since_ms, max(since_ms, failed_ms or identity["now_ms"]))
             # After a replay, no process can confirm that nothing was lost: a backup always lags, and its restore stops
             # every process.
             processes = None if recovered else await history_stamps.running_processes(transaction)
             # If the only process has found all its commits, it committed nothing in the span.
             is_idle = processes == [intact_process]
-            await _hold(transaction, lost, processes=processes, is_idle=is_idle)
+            await _hold_new_timeline(transaction, lost, processes=processes, is_idle=is_idle)
         await transaction.execute("lost_tail.store_identity")
 
 
-async def _hold(transaction: Transaction, lost: LostTime, *, processes: list[str] | None, is_idle: bool) -> None:
+async def _hold_new_timeline(
+    transaction: Transaction, lost: LostTime, *, processes: list[str] | None, is_idle: bool
+) -> None:
     """Set the holds of a new timeline. `is_idle`: the only process has done nothing in the span, however long.
 
     `processes` are the witnesses that must each find their commits. None: no process can confirm that.
     """
     is_brief_span = is_idle or lost.until_ms - lost.since_ms <= _SHORT_SPAN_MS
-    offline = []
+    long_offline_hosts = []
     if is_brief_span:
         rows = await transaction.fetch("lost_tail.offline_hosts", before_ms=lost.since_ms - _OFFLINE_BEFORE_MS)
-        offline = [row["node_id"] for row in rows]
+        long_offline_hosts = [row["node_id"] for row in rows]
     await transaction.execute(
         "lost_tail.begin",
         since_ms=lost.since_ms,
         failed_ms=lost.until_ms,
-        offline_hosts=offline,
+        offline_hosts=long_offline_hosts,
         processes=processes,
         is_brief=is_brief_span,
     )
-    await recovery.hold_until_hosts_report(transaction, automatic=True, except_hosts=offline)
+    await recovery.hold_until_hosts_report(transaction, automatic=True, except_hosts=long_offline_hosts)
     if is_brief_span:
         # A password rotation may be lost, so search for the current BMC password of every machine.
         await bmc_passwords.begin_searches(transaction, names=None)
@@ -135,7 +137,9 @@ async def _hold(transaction: Transaction, lost: LostTime, *, processes: list[str
 
 
 async def _hold_long_span(transaction: Transaction) -> None:
-    # Do not renew an earlier doubt about the ledger. Its older date keeps `end_holds_if_lossless` from ending it.
+    """Set the holds that only an admin can end, as after a restore."""
+    # An earlier restore may have left a doubt about the ledger. Setting it again would give it today's date, and
+    # `end_holds_if_lossless` would then take it for this span's doubt and end it.
     has_ledger_doubt = Topic.LEDGER in await recovery.doubts(transaction)
     topics = [Topic.BOOKINGS] if has_ledger_doubt else [Topic.BOOKINGS, Topic.LEDGER]
     await recovery.hold_until_admin_confirms(transaction, topics)
@@ -220,12 +224,13 @@ async def awaited_hosts(queries: Queries, held: Holds, *, at_most: int) -> list[
     if not held.topics:
         return []
     excused = set(held.excused_hosts)
-    unreported = await recovery.unaccounted_hosts(queries, at_most=at_most + len(excused), topic=Topic(held.topics[0]))
+    topic = Topic(held.topics[0])  # any of them will do, because they were set together
+    unreported = await recovery.unaccounted_hosts(queries, at_most=at_most + len(excused), topic=topic)
     return [node_id for node_id in unreported if node_id not in excused][:at_most]
 
 
 async def list_resumable_migrations(queries: Queries, held: Holds) -> list[str]:
-    """Return the held migrations that may go on."""
+    """Return the held migrations whose hosts have reported. While sales wait, migrations also wait for all hosts."""
     rows = await queries.fetch("lost_tail.reported_moves", ids=list(held.moves), sales_wait=bool(held.topics))
     return [row["workflow_id"] for row in rows]
 

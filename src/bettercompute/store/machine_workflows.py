@@ -217,7 +217,7 @@ def progress_in(stored: Mapping[str, Any] | None) -> Progress | None:
     """Return the progress that a workflow has stored. None: it has not started."""
     if not stored:
         return None
-    # The slice drops fields that a newer release has added.
+    # Each check is stored as a JSON array. The slice drops the fields that a newer release has appended to it.
     checks = tuple(Check(*check[: len(Check._fields)]) for check in stored.get("checks", ()))
     decoded = {"step": Step(stored["step"]), "differences": tuple(stored["differences"]), "checks": checks}
     return _from_known_fields(Progress, {**stored, **decoded})
@@ -233,9 +233,9 @@ async def running(transaction: Transaction, *, rollout_id: str) -> list[RunningM
     """Return the running workflows of a locked rollout, by machine."""
     found = []
     for row in await transaction.fetch("machine_workflows.running", rollout_id=rollout_id):
-        columns, data = dict(row), json_columns.decode(row["data"])
-        columns |= {"workflow": _workflow(columns, data), "progress": progress_in(data["progress"])}
-        found.append(RunningMachine(**{name: columns[name] for name in RunningMachine.__dataclass_fields__}))
+        data = json_columns.decode(row["data"])
+        values = dict(row) | {"workflow": _workflow(dict(row), data), "progress": progress_in(data["progress"])}
+        found.append(RunningMachine(**{name: values[name] for name in RunningMachine.__dataclass_fields__}))
     return found
 
 
@@ -247,27 +247,22 @@ async def failures(queries: Queries, *, rollout_id: str, except_names: Sequence[
 
 async def agents(queries: Queries, *, agent_ids: Sequence[str]) -> dict[str, SiteAgent]:
     """Return those of these site agents that exist."""
-    return {
-        row["node_id"]: SiteAgent(
-            connected=row["connected"],
-            report=messages.StatusReport.FromString(row["report"] or b""),
-            restored=was_restored(
-                NodeGenerations(
-                    generation=row["spec_generation"],
-                    observed_generation=row["observed_generation"],
-                    applied_generation=row["applied_generation"],
-                )
-            ),
+    found = {}
+    for row in await queries.fetch("machine_workflows.agents", agent_ids=list(agent_ids)):
+        report = messages.StatusReport.FromString(row["report"] or b"")
+        generations = NodeGenerations(
+            generation=row["spec_generation"],
+            observed_generation=row["observed_generation"],
+            applied_generation=row["applied_generation"],
         )
-        for row in await queries.fetch("machine_workflows.agents", agent_ids=list(agent_ids))
-    }
+        found[row["node_id"]] = SiteAgent(connected=row["connected"], report=report, restored=was_restored(generations))
+    return found
 
 
 def was_restored(agent: NodeGenerations) -> bool:
     """Return whether a site agent has had specs that the database has lost."""
     is_known = agent.generation > 0  # a forgotten agent begins at 0 again, which is no sign of a restore
-    # `overtaken_by` returns the generation that the agent reports, if that is above the database's.
-    return is_known and overtaken_by(agent) is not None
+    return is_known and overtaken_by(agent) is not None  # it reports a higher generation than the database has
 
 
 async def update(transaction: Transaction, rollout: StoredRollout, changes: Sequence[Change]) -> None:

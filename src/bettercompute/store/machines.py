@@ -118,7 +118,7 @@ class MachineSummary(NewMachine):
     unconfirmed: bool = False
     """The database was restored, so `tenant` and `state` may be out of date. An admin has to confirm them."""
     bmc_candidate_ref: str = ""
-    """The password that a rotation may have set after the restored database backup. Empty: none is being tried."""
+    """A password to try, because a database restore may have lost the rotation that set it. Empty: there is none."""
     port_at_boot: bool = False
     """Its switch port may be in the boot network."""
     check_failed: bool = False
@@ -395,15 +395,16 @@ async def unconfirmed(queries: Queries, *, limit: int) -> list[MachineSummary]:
 def _machine(row: Row) -> Machine:
     hardware = None if row["hardware"] is None else messages.NodeInventory.FromString(row["hardware"])
     disks = {name: json.loads(row[name]) for name in ("image_disks", "erased_disks")}
-    last_check = row["last_check"] and _last_check(row["last_check"])
+    last_check = None if row["last_check"] is None else _last_check(row["last_check"])
     return Machine(**dict[str, Any](_decoded(row), hardware=hardware, last_check=last_check, **disks))
 
 
 def _last_check(text: str) -> LastCheck:
     stored = json.loads(text)
-    # Drop the fields that a newer release has added, in each check and in the record.
-    stored["checks"] = tuple(Check(*item[: len(Check._fields)]) for item in stored["checks"])
-    return LastCheck(**{item.name: stored[item.name] for item in fields(LastCheck) if item.name in stored})
+    # Drop the fields that a newer release has added: in each check, which is a JSON array, and in the record.
+    stored["checks"] = tuple(Check(*values[: len(Check._fields)]) for values in stored["checks"])
+    known_names = [known.name for known in fields(LastCheck)]
+    return LastCheck(**{name: stored[name] for name in known_names if name in stored})
 
 
 def _decoded(row: Row) -> dict[str, Any]:

@@ -117,8 +117,8 @@ async def status(dsn: str, *, folder: Path = FOLDER) -> SchemaStatus:
     """Compare the database with the files. Changes nothing."""
     connection = await DedicatedConnection.open(dsn, application_name="better-compute db status")
     try:
-        with _explaining_ownership(await _database_info(connection)):
-            return _compare(await _applied(connection), read(folder))
+        with _explaining_denied_permission(await _database_info(connection)):
+            return _compare(await _read_applied(connection), read(folder))
     finally:
         await connection.close()
 
@@ -146,22 +146,23 @@ async def migrate(dsn: str, *, folder: Path = FOLDER, contract: bool = False) ->
     try:
         info = await _database_info(lock_connection)
         _check_encoding(info)
-        with _explaining_ownership(info):
+        with _explaining_denied_permission(info):
             return await _migrate(lock_connection, dsn, folder=folder, contract=contract)
     finally:
         await lock_connection.close()
 
 
 async def _migrate(lock_connection: DedicatedConnection, dsn: str, *, folder: Path, contract: bool) -> list[Migration]:
+    """Migrate on a second connection, because `lock_connection` stays in the transaction that holds the lock."""
     runner = await DedicatedConnection.open(dsn, application_name="better-compute db migrate", limits=MIGRATION_LIMITS)
     try:
         # Check before locking: the lock needs the database owner's rights, which a gateway's login lacks.
-        if not await _due(runner, folder=folder, contract=contract):
+        if not await _migrations_to_apply(runner, folder=folder, contract=contract):
             return []
         await _create_own_tables(lock_connection)
         async with _runner_lock(lock_connection):
             # Check again: another runner may have applied them while we waited for the lock.
-            pending = await _due(runner, folder=folder, contract=contract)
+            pending = await _migrations_to_apply(runner, folder=folder, contract=contract)
             for migration in pending:
                 await _apply(runner, migration)
             if pending:
@@ -171,14 +172,17 @@ async def _migrate(lock_connection: DedicatedConnection, dsn: str, *, folder: Pa
         await runner.close()
 
 
-async def _due(connection: DedicatedConnection, *, folder: Path, contract: bool) -> list[Migration]:
-    schema = _compare(await _applied(connection), read(folder))
+async def _migrations_to_apply(connection: DedicatedConnection, *, folder: Path, contract: bool) -> list[Migration]:
+    schema = _compare(await _read_applied(connection), read(folder))
     _require_unchanged(schema)
     if schema.newer:
         raise _newer_schema_error(schema.newer[-1])
     pending = list(schema.pending)
-    # Leave out trailing contract migrations, unless they were requested or the database is empty.
-    while pending and schema.applied and not contract and pending[-1].phase is MigrationPhase.CONTRACT:
+    is_new_database = not schema.applied
+    if contract or is_new_database:
+        return pending
+    # The previous release may still run, and need what the trailing contract migrations remove.
+    while pending and pending[-1].phase is MigrationPhase.CONTRACT:
         pending.pop()
     return pending
 
@@ -198,7 +202,7 @@ def _check_encoding(info: Row) -> None:
 
 
 @contextlib.contextmanager
-def _explaining_ownership(info: Row) -> Iterator[None]:
+def _explaining_denied_permission(info: Row) -> Iterator[None]:
     """Explain which user must own the database if PostgreSQL denies permission."""
     try:
         yield
@@ -242,15 +246,15 @@ async def _runner_lock(lock_connection: DedicatedConnection) -> AsyncIterator[No
 
 
 async def _apply(connection: DedicatedConnection, migration: Migration) -> None:
-    record = "INSERT INTO schema_migrations (version, name, phase, checksum) VALUES ($1, $2, $3, $4)"
+    record_as_applied = "INSERT INTO schema_migrations (version, name, phase, checksum) VALUES ($1, $2, $3, $4)"
     row = (migration.version, migration.name, migration.phase.value, migration.checksum)
     if migration.sql.startswith(NO_TRANSACTION):
         await connection.script(migration.sql)
-        await connection.query(record, *row)
+        await connection.query(record_as_applied, *row)
         return
     async with connection.transaction() as transaction:
         await transaction.script(migration.sql)
-        await transaction.query(record, *row)
+        await transaction.query(record_as_applied, *row)
 
 
 async def _create_own_tables(connection: DedicatedConnection) -> None:
@@ -265,7 +269,7 @@ async def _create_own_tables(connection: DedicatedConnection) -> None:
             return
 
 
-async def _applied(connection: DedicatedConnection) -> list[Applied]:
+async def _read_applied(connection: DedicatedConnection) -> list[Applied]:
     [exists] = await connection.query("SELECT to_regclass('schema_migrations') IS NOT NULL AS found")
     if not exists["found"]:
         return []

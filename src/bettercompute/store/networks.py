@@ -56,7 +56,7 @@ class Network:
     public_ipv6: bool = False
     """With `nat`: only its IPv4 ranges are private."""
     old_gateways: tuple[Gateway, ...] = ()
-    """The gateways that its VMs used on another platform. Taps answer for them, and they are never leased."""
+    """The gateways that its VMs used on another platform. The host answers for them, and they are never leased."""
     reserved: tuple[Range, ...] = ()
     """Addresses that are allocated only on explicit request."""
     foreign: tuple[Range, ...] = ()
@@ -77,7 +77,7 @@ class Network:
 
     def can_auto_allocate(self, lease: Lease) -> bool:
         """Return whether a lease can be allocated automatically."""
-        return self.gives(lease) and any(ip_range.gives(lease) for ip_range in self.for_sale(lease.version))
+        return self.gives(lease) and any(part.gives(lease) for part in self.for_sale(lease.version))
 
     def contains(self, lease: Lease) -> bool:
         """Return whether all addresses of a lease are in one of its ranges, as a single IPv6 address must be."""
@@ -181,7 +181,7 @@ async def count_blocked_leases(queries: Queries, ranges: Sequence[Range]) -> lis
 
 
 async def highest(queries: Queries, ranges: Sequence[Range]) -> list[Lease | None]:
-    """Return for each range the highest lease that an instance has or had, apart from the chosen ones."""
+    """Return for each range the highest lease that was ever allocated automatically, or None."""
     return [row["highest"] for row in await queries.fetch("networks.highest", **_lease_bounds(ranges))]
 
 
@@ -206,7 +206,7 @@ async def last_released_by(queries: Queries, ranges: Sequence[Range], *, owner: 
 
 
 async def known(queries: Queries, *, first: Lease, last: Lease, with_edges: bool = True) -> int:
-    """Return how many leases from `first` to `last` an instance has or had, or are blocked."""
+    """Count the leases from `first` to `last` that were ever held, or are blocked. `with_edges`: see `longest_free`."""
     [row] = await queries.fetch("networks.known", first=first, last=last, with_edges=with_edges)
     return int(row["known"])
 
@@ -214,7 +214,7 @@ async def known(queries: Queries, *, first: Lease, last: Lease, with_edges: bool
 async def take(transaction: Transaction, lease: Lease, *, network: str, instance_id: str, chosen: bool = False) -> bool:
     """Assign a lease to an instance. `chosen`: it was requested explicitly. False: it overlaps another's lease."""
     is_single_ipv6 = addresses.is_single_ipv6_address(lease)
-    if is_single_ipv6:
+    if is_single_ipv6:  # the recursive calls take prefixes, so they skip this branch
         # Set aside the /64 and the /112 around the address, so that nobody leases either as a whole. Take both,
         # because a restored database may not know the address's range, and thus the size of that range's leases.
         *enclosing_prefixes, _address_itself = addresses.leases_around(str(lease))
@@ -286,10 +286,10 @@ def _address_bounds(ranges: Sequence[Range]) -> dict[str, list[Lease]]:
     PostgreSQL sorts a prefix before the addresses in it. So the upper bound is the range's last address, and the lower
     bound is its first lease if that starts at the range's first address.
     """
-    firsts = [
-        ip_range.lease(0) if ip_range.lease(0).network_address == ip_range.first else ip_network(ip_range.first)
-        for ip_range in ranges
-    ]
+    firsts: list[Lease] = []
+    for ip_range in ranges:
+        first_lease = ip_range.lease(0)
+        firsts.append(first_lease if first_lease.network_address == ip_range.first else ip_network(ip_range.first))
     return {"firsts": firsts, "lasts": [ip_network(ip_range.last) for ip_range in ranges]}
 
 

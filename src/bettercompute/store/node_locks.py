@@ -112,9 +112,9 @@ async def revoke(
 
 
 async def holder(transaction: Transaction, *, node_id: str) -> str | None:
-    """Lock the node's row until the transaction ends. Return the gateway that has its session, or None.
+    """Return the gateway that has the node's session, or None. Take a database lock on the node's row.
 
-    The caller holds the lock on the node's session row.
+    This row lock lasts until the transaction ends, and is no node lock. The caller has locked the node's session row.
     """
     [row] = await transaction.fetch("node_locks.lock_node", node_id=node_id)
     gateway_id: str | None = row["gateway_id"]
@@ -165,10 +165,7 @@ async def barred(queries: Queries) -> list[NodeStanding]:
 
 async def in_force(queries: Queries, *, node_ids: Sequence[str]) -> dict[str, Lock]:
     """Return the locks of those of the nodes that have one, by node id."""
-    return {
-        row["node_id"]: Lock(by=row["locked_by"], reason=row["lock_reason"], until_ms=row["locked_until_ms"])
-        for row in await queries.fetch("node_locks.in_force", node_ids=list(node_ids))
-    }
+    return {row["node_id"]: _lock(row) for row in await queries.fetch("node_locks.in_force", node_ids=list(node_ids))}
 
 
 async def _notify_gateways(transaction: Transaction, *node_ids: str) -> None:
@@ -216,14 +213,15 @@ async def _end_commands(
     return counts
 
 
+def _lock(row: Row) -> Lock:
+    return Lock(by=row["locked_by"], reason=row["lock_reason"], until_ms=row["locked_until_ms"])
+
+
 def _standing(row: Row) -> NodeStanding:
-    node_lock = (
-        Lock(by=row["locked_by"], reason=row["lock_reason"], until_ms=row["locked_until_ms"]) if row["locked"] else None
-    )
     revoked = row["revoked_by"] is not None
     return NodeStanding(
         node_id=row["node_id"],
         changed_at_ms=row["changed_at_ms"],
-        lock=node_lock,
+        lock=_lock(row) if row["locked"] else None,
         revocation=Revocation(by=row["revoked_by"], reason=row["revoked_reason"]) if revoked else None,
     )

@@ -146,7 +146,7 @@ async def insert_joined(transaction: Transaction, node: JoinedNode) -> int:
         "attestor": node.attestor,
         "hardware_claims": json_columns.encode(node.hardware_claims),
     }
-    inserted = await transaction.fetch_one("nodes.insert", **values)
+    inserted = await transaction.fetch_one("nodes.insert", **values)  # None: the node exists, so this is a re-join
     if inserted is not None:
         await transaction.execute("nodes.insert_session", node_id=node.node_id)
         return int(inserted["identity_generation"])
@@ -247,7 +247,10 @@ async def state_counts(queries: Queries) -> Mapping[str, int]:
 async def change_labels(
     transaction: Transaction, *, node_id: str, source: str, wanted: Mapping[str, str], removed: Sequence[str] = ()
 ) -> None:
-    """Set and remove labels of one source. Refuses to exceed the limit per node, which counts both sources."""
+    """Set and remove labels of one `source`: `SYSTEM` or `OPERATOR`.
+
+    If both sources together then exceed the limit per node, it raises Refused, and the transaction must roll back.
+    """
     if removed:
         await transaction.execute("nodes.remove_labels", node_id=node_id, source=source, keys=sorted(removed))
     if wanted:

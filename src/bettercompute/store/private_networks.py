@@ -88,7 +88,8 @@ class PrivateNetwork:
                 gateway=None,
                 further_subnets=(),
             )
-        return replace(self, **asdict(subnets[0]), further_subnets=subnets[1:])
+        first_subnet_fields = asdict(subnets[0])  # the network has fields of the same names
+        return replace(self, **first_subnet_fields, further_subnets=subnets[1:])
 
 
 class Member(NamedTuple):
@@ -110,7 +111,7 @@ class UnadmittedNic(NamedTuple):
 
 
 async def insert(transaction: Transaction, network: PrivateNetwork, *, created_by: str) -> bool:
-    """Store a network. False: its name or its number is taken."""
+    """Store a network with its first range. False: its name or its number is taken. `set_range` stores subnets."""
     values = {name: getattr(network, name) for name in ("network_id", "owner", "name", "number", "mtu", "title")}
     values["labels"] = json_columns.encode(dict(network.labels))
     values["filtered"] = network.filtered

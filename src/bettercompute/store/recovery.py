@@ -114,12 +114,14 @@ async def hold_until_hosts_report(queries: Queries, *, automatic: bool, except_h
 
     `automatic`: the control plane has detected the loss itself, and no admin has marked a restore.
     """
-    # A stamp proves that a moment belongs to this database's history. New stamps must rank above the lost ones.
+    # Gateways and nodes keep stamps of the database's history (see `history_stamps`). Some of those may be lost, so
+    # begin a new generation, whose stamps rank above them.
     await queries.execute("history_stamps.next_generation", above=0)
     # Record for the billing ledger which period may have been lost.
     await queries.execute("lost_time.mark")
     # A report from before the restore would pass for a new one if it were verified afterwards.
     await queries.execute("recovery.skip_unverified_reports")
+    # Make each host count as unreported until it sends a report newer than its last stored one.
     await queries.execute("recovery.mark_hosts", except_hosts=list(except_hosts))
     # An unfinished request for a floating address would take it from an instance that has got it since. Fail those.
     await queries.execute("recovery.mark_addresses")
@@ -141,7 +143,7 @@ async def hold_until_admin_confirms(queries: Queries, topics: Sequence[Topic]) -
 
 async def end_all_sessions(queries: Queries) -> None:
     """End every node's session, after the holds are set. A host's capacity is then not sold until its next report."""
-    await queries.execute("recovery.retire_leases")
+    await queries.execute("recovery.retire_leases")  # a gateway that finds its lease retired ends its sessions
 
 
 async def doubts(queries: Queries) -> list[Topic]:
@@ -170,8 +172,11 @@ async def has_unreported_host(queries: Queries) -> bool:
 async def find_host_without_report(queries: Queries, *, besides: Sequence[str] = ()) -> str:
     """Return a host of VMs that has sent no report at all since the restore, and is not lost. Empty: there is none."""
     rows = [row for row in await queries.fetch("recovery.silent_hosts") if row["node_id"] not in besides]
-    # `room` is the host's last report of its capacity. A host without a runtime (a hypervisor) can run no VM.
-    return next((row["node_id"] for row in rows if HostRoom.FromString(row["room"]).runtimes), "")
+    for row in rows:
+        last_capacity = HostRoom.FromString(row["room"])
+        if last_capacity.runtimes:  # a host without a runtime (a hypervisor) can run no VM
+            return str(row["node_id"])
+    return ""
 
 
 async def get_arrival_signing_key(queries: Queries) -> bytes:

@@ -268,7 +268,7 @@ async def apply_hello(
 async def apply_hellos(
     transaction: Queries, hellos: Sequence[HelloWrites], *, lease: FencingToken, draw_id: Callable[[], str]
 ) -> None:
-    """Write plans in one round trip, except for their results, which `delivery.store_command_facts` writes.
+    """Write plans in one round trip. `delivery.store_command_facts` writes the command results that Hellos bring.
 
     Raises Unavailable when the lease is not held any more: the transaction must be rolled back.
     """
@@ -285,23 +285,13 @@ def _plan_arguments(writes: HelloWrites, *, lease: FencingToken, draw_id: Callab
         notices.append((channels.OUTBOX, telemetry.EVENT_COMMAND_FINISHED))
     if plan.wake_nodes:  # the controllers of specs and inventories have work for this node
         notices.append((channels.NODES, plan.node_id))
-    # `plan.replay` says what becomes of the commands that were in flight: they end, are resent, or are held back.
-    attempts = {command.command_id: command.attempt for command in plan.replay.resent}
-    held = {command.command_id for command in plan.replay.held}
-    commands = [
-        _CommandChange(end.command_id, end_state=end.state, end_reason=end.reason, end_message=end.message)
-        for end in plan.replay.ends
-    ]
-    commands += [
-        _CommandChange(command_id, new_attempt=attempts.get(command_id), is_held_back=command_id in held)
-        for command_id in plan.replay.in_flight
-    ]
+    commands = _command_changes(plan)
     return dict(
         node_id=plan.node_id,
         lease_token=lease.token,
         **_row_arguments(plan.row),
         **columns(commands, "command_ids", "attempts", "end_states", "end_reasons", "end_messages", "held_back"),
-        **_announcements(plan.conditions, writes.events, notices, draw_id=draw_id),
+        **_announcement_arguments(plan.conditions, writes.events, notices, draw_id=draw_id),
         observed_generation=plan.observed_generation,
         applied_generation=plan.applied_generation,
         first_use=plan.first_use,  # of the node's certificate, which supersedes the older ones of its generation
@@ -310,6 +300,23 @@ def _plan_arguments(writes: HelloWrites, *, lease: FencingToken, draw_id: Callab
         gap_first_seq=None if plan.event_gap is None else plan.event_gap.first_seq,
         gap_last_seq=None if plan.event_gap is None else plan.event_gap.last_seq,
     )
+
+
+def _command_changes(plan: HelloPlan) -> list[_CommandChange]:
+    """Return what becomes of the commands that were in flight: they end, are resent, or are held back."""
+    resent_attempts = {command.command_id: command.attempt for command in plan.replay.resent}
+    held_back_ids = {command.command_id for command in plan.replay.held}
+    ended = [
+        _CommandChange(end.command_id, end_state=end.state, end_reason=end.reason, end_message=end.message)
+        for end in plan.replay.ends
+    ]
+    still_in_flight = [
+        _CommandChange(
+            command_id, new_attempt=resent_attempts.get(command_id), is_held_back=command_id in held_back_ids
+        )
+        for command_id in plan.replay.in_flight
+    ]
+    return ended + still_in_flight
 
 
 def _row_arguments(values: RowValues) -> dict[str, Any]:
@@ -326,7 +333,7 @@ def _row_arguments(values: RowValues) -> dict[str, Any]:
     }
 
 
-def _announcements(
+def _announcement_arguments(
     conditions: Sequence[ConditionChange],
     events: Sequence[HelloEvent],
     notices: Sequence[tuple[str, str]],
@@ -363,7 +370,7 @@ async def refuse_hello(
         revocation_notice=None if writes.notice is None else writes.notice.SerializeToString(),
         quarantine_event=telemetry.EVENT_NODE_QUARANTINED,
         revoked_generation=0 if revoke is None else revoke.generation,
-        **_announcements(writes.conditions, writes.events, notices, draw_id=draw_id),
+        **_announcement_arguments(writes.conditions, writes.events, notices, draw_id=draw_id),
     )
     if row is None:
         raise lease_lost()

@@ -107,7 +107,8 @@ async def publish_many(
     transaction: Transaction, by_node: Mapping[str, NewGeneration], *, issued_at_ms: int, issued_by: str, why: str
 ) -> None:
     """Like `publish`, for many nodes. The caller holds `lock_many`."""
-    node_ids, generations = list(by_node), by_node.values()
+    node_ids = list(by_node)
+    generations = by_node.values()
     await transaction.execute(
         "specs.publish",
         node_ids=node_ids,
@@ -124,6 +125,7 @@ async def publish_many(
         issued_by=issued_by,
         why=why,
     )
+    # Prune only the history that has just grown: the controller's generations, or those of all other authors.
     by_controller = issued_by == CONTROLLER
     kept = _KEPT_OF_CONTROLLER if by_controller else KEPT
     to_prune = [node_id for node_id, new in by_node.items() if new.generation > kept]

@@ -162,8 +162,8 @@ async def redeem(
     # A token for several machines records each use, so that a retry is recognized. The insert returns no row if the
     # same request arrives twice at once.
     if row["uses"] > 1:
-        used = {"token_id": row["token_id"], "csr_sha256": csr_sha256}
-        new_use = await transaction.fetch_one("tokens.record_use", **used, node_id=row["used_node_id"], source=source)
+        use = {"token_id": row["token_id"], "csr_sha256": csr_sha256, "node_id": row["used_node_id"], "source": source}
+        new_use = await transaction.fetch_one("tokens.record_use", **use)
         if new_use is None:
             raise Conflict(f"join token {row['token_id']} is being redeemed by the same request: try again")
     return _redeemed(row, node_id=row["used_node_id"], again=False)
@@ -183,6 +183,7 @@ async def _recognize_retry_or_refuse(
     row = _require_token(row, attestor=attestor)
     if row["revoked_at_ms"] is not None:
         raise refuse(Reason.TOKEN_REVOKED, f"join token {row['token_id']} was revoked: make another one")
+    # The token's row records only its last allowed use. Earlier uses of a token for several machines have their own.
     if row["used_at_ms"] is not None and hmac.compare_digest(row["used_csr_sha256"], csr_sha256):
         return _redeemed(row, node_id=row["used_node_id"], again=True)
     use = await transaction.fetch_one("tokens.find_use", token_id=row["token_id"], csr_sha256=csr_sha256)
@@ -225,10 +226,10 @@ def wrong_role_error(token_id: str, *, token_role: str, asked_role: str) -> Refu
 
 def _require_redeemable(row: Row, *, role: str, asked_node_id: str | None) -> None:
     token = f"join token {row['token_id']}"
-    # `used_at_ms` is set only by a token's last allowed use.
-    if row["used_at_ms"] is not None and row["uses"] > 1:
+    is_used_up = row["used_at_ms"] is not None  # only a token's last allowed use sets it
+    if is_used_up and row["uses"] > 1:
         raise refuse(Reason.TOKEN_USED, f"{token} was used by {row['uses']} machines, its limit: make another one")
-    if row["used_at_ms"] is not None:
+    if is_used_up:
         raise refuse(
             Reason.TOKEN_USED,
             f"{token} was used by node {row['used_node_id']}; it is valid for only one machine: make another one",
@@ -256,7 +257,10 @@ async def list_page(queries: Queries, *, before: str = NEWEST, page_size: int) -
 
 
 async def replace_expected(transaction: Transaction, *, secret_sha256: bytes, replaced_by: str) -> None:
-    """Free this digest for a new token. The old token with the digest is revoked if it is unused."""
+    """Free a digest for a new token, because an operator registers the same TPM or cloud account again.
+
+    The old token gets another digest, and is revoked unless it is used up.
+    """
     await transaction.execute("tokens.replace", secret_sha256=secret_sha256, replaced_by=replaced_by)
 
 

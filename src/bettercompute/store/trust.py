@@ -163,22 +163,24 @@ async def issued_before(
 
 async def gateways_serving_under(queries: Queries, *, keys: Sequence[str]) -> NodesBehind:
     """Return the live gateways that reported a certificate of one of these serving CAs."""
-    return _behind(await queries.fetch("trust.gateways_serving_under", keys=list(keys), named_max=NAMED_MAX))
+    return _count_and_names(await queries.fetch("trust.gateways_serving_under", keys=list(keys), named_max=NAMED_MAX))
 
 
 async def gateways_serving_untrusted(queries: Queries, *, keys: Sequence[str]) -> NodesBehind:
     """Return the live gateways that reported a certificate of another serving CA than these."""
-    return _behind(await queries.fetch("trust.gateways_serving_untrusted", keys=list(keys), named_max=NAMED_MAX))
+    return _count_and_names(
+        await queries.fetch("trust.gateways_serving_untrusted", keys=list(keys), named_max=NAMED_MAX)
+    )
 
 
 async def gateways_without_node_ca(queries: Queries, *, key: str) -> NodesBehind:
     """Return the live gateways whose reported node CAs do not include `key`."""
-    return _behind(await queries.fetch("trust.gateways_without_node_ca", key=key, named_max=NAMED_MAX))
+    return _count_and_names(await queries.fetch("trust.gateways_without_node_ca", key=key, named_max=NAMED_MAX))
 
 
 async def tokens_before(queries: Queries, *, version: int, moment_ms: int) -> NodesBehind:
     """Return the valid join tokens made before `version` was published. Version 0: made before `moment_ms`."""
-    return _behind(
+    return _count_and_names(
         await queries.fetch("trust.tokens_before", version=version, moment_ms=moment_ms, named_max=NAMED_MAX)
     )
 
@@ -215,15 +217,16 @@ async def nodes(
 async def _nodes_behind(
     queries: Queries, statement: str, excepted: Sequence[str], of_excepted: bool, **arguments: int
 ) -> NodesBehind:
+    """Run a statement that finds nodes. It skips those in `excepted`, or with `of_excepted` considers only those."""
     named_max = EXCEPTED_MAX if of_excepted else NAMED_MAX
-    return _behind(
+    return _count_and_names(
         await queries.fetch(
             statement, excepted=list(excepted), of_excepted=of_excepted, named_max=named_max, **arguments
         )
     )
 
 
-def _behind(rows: Sequence[Row]) -> NodesBehind:
+def _count_and_names(rows: Sequence[Row]) -> NodesBehind:
     # The rows are only the first names, and each carries the full count in `total`.
     return NodesBehind(count=rows[0]["total"] if rows else 0, names=tuple(row["name"] for row in rows))
 

@@ -59,7 +59,7 @@ class Gap:
     after: int
     """The position before the lost events."""
     first_position: int
-    """The position after them, at which the stream began then."""
+    """The position after the lost events: the oldest one that the stream still had at `at_ms`."""
     at_ms: int
 
 
@@ -103,8 +103,9 @@ class Backlog:
     searched_to: int
     """No other event up to this position matches."""
     first_position: int
-    """Retention has removed the events before it."""
+    """The start of the whole stream. Retention has removed the events before it."""
     last_position: int
+    """The end of the whole stream."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -156,7 +157,7 @@ async def get(queries: Queries, *, name: str) -> Webhook | None:
 
 
 async def revise(transaction: Transaction, *, name: str, editor: str) -> str | None:
-    """Lock a webhook for a change, after which its sender starts again. Return its id. None: there is none."""
+    """Lock a webhook and raise its revision, which restarts its sender. Return its id. None: there is none."""
     row = await transaction.fetch_one("webhooks.revise", name=name, editor=editor)
     return None if row is None else str(row["webhook_id"])
 

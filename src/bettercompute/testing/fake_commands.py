@@ -66,6 +66,7 @@ class FakeCommands:
         self.process_id = ""
         """The id of the simulated daemon's current process. It changes at a restart."""
         self.delivered = 0
+        """The number of command frames received, including duplicates."""
         self.on_begin: Callable[[messages.CommandBody], None] = lambda _: None
         """Called when a command's effect begins."""
         self.handlers: dict[str, Callable[[messages.CommandBody], Coroutine[None, None, Answer]]] = {}
@@ -110,8 +111,9 @@ class FakeCommands:
         if command is None:
             # A settled command keeps its result. An unknown one is remembered as cancelled, in case it arrives later.
             cancelled = self._update(frame.command_id, 0, CommandState.CANCELLED, reason=CANCELLED)
-            self._settle(frame.command_id, self.settled.get(frame.command_id, cancelled))
-            self._send((self.settled[frame.command_id],))
+            final_update = self.settled.get(frame.command_id, cancelled)
+            self._settle(frame.command_id, final_update)
+            self._send((final_update,))
         elif command.update is not None:
             self._send((command.update,))
         elif self.levers.obeys_cancel:
@@ -159,7 +161,7 @@ class FakeCommands:
             self.lanes[body.lane] = lanes.held(self.lanes[body.lane], body.command_id)  # takes a credit
         if answer.says_running:
             self._send((self._update(body.command_id, command.attempt, CommandState.RUNNING, started=True),))
-        if not answer.ends:
+        if not answer.ends:  # it runs until a test calls `finish`, or until it is cancelled
             return
         if body.kind in self.handlers and body.kind not in self.levers.answers:
             task = command.timer = asyncio.create_task(self.handlers[body.kind](body))

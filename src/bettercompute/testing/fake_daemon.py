@@ -139,7 +139,8 @@ class FakeDaemon:
         self.conditions: dict[str, node_effects.SetCondition] = {}
         self.received: Counter[str] = Counter()
         """The number of frames received from the gateway, by kind."""
-        self.welcomes, self.protocol_version = 0, 0
+        self.welcomes = 0
+        self.protocol_version = 0
         self.refusals = 0
         """How many streams gateways have refused since the last Welcome."""
         self.on_ack: Callable[[messages.Ack], None] = lambda _: None
@@ -148,10 +149,10 @@ class FakeDaemon:
         self._signer = signer
         self._outgoing = FakeOutgoing(profile=profile, levers=self.levers)
         self._connection: Connection | None = None
-        self._local_end: node_effects.EndSession | None = None  # why this daemon itself has ended the stream
+        self._own_end_of_stream: node_effects.EndSession | None = None  # why this daemon itself has ended the stream
         self._welcomed = False
-        self._reading = asyncio.Event()
-        self._reading.set()
+        self._may_read = asyncio.Event()
+        self._may_read.set()
         self._timer: asyncio.TimerHandle | None = None
         self.events = FakeEvents()
         self._waiters: list[tuple[Callable[[], bool], asyncio.Future[None]]] = []
@@ -221,11 +222,11 @@ class FakeDaemon:
 
     def stop_reading(self) -> None:
         """Stop reading the stream, so that frames queue up at the gateway."""
-        self._reading.clear()
+        self._may_read.clear()
 
     def read_on(self) -> None:
         """Resume reading."""
-        self._reading.set()
+        self._may_read.set()
 
     def hang_up(self) -> None:
         """Drop the connection."""
@@ -262,7 +263,7 @@ class FakeDaemon:
         wait: WaitThenDial | None = WaitThenDial(delay_ms=0, redial=Redial.NEW_CONNECTION, attempt=0)
         try:
             while wait is not None:
-                if self.instances is not None:
+                if self.instances is not None:  # it starts only the first time, and again after `reboot`
                     await self.instances.start(self.state.facts.boot_id)
                 if wait.delay_ms and self.levers.obeys_waits:
                     await asyncio.sleep(wait.delay_ms / 1000)
@@ -277,13 +278,14 @@ class FakeDaemon:
 
     async def _stream(self, wait: WaitThenDial) -> StreamResult:
         """Run one stream from dial to end."""
-        self._local_end, self._welcomed = None, False
+        self._own_end_of_stream = None
+        self._welcomed = False
         try:
             call = await self._open(wait)
             while (message := await call.receive()) is not None:
                 self._handle_message(message)
-                if not self._reading.is_set():
-                    await self._reading.wait()
+                if not self._may_read.is_set():
+                    await self._may_read.wait()
             return StreamResult(
                 status=Status(call.status or Status.OK),
                 reason=call.trailers.get(REASON_TRAILER, ""),
@@ -299,8 +301,8 @@ class FakeDaemon:
 
     def _result_of_error(self, error: BetterComputeError) -> StreamResult:
         reason, message = error.reason, error.message
-        if self._local_end is not None:
-            reason, message = self._local_end.reason, self._local_end.message
+        if self._own_end_of_stream is not None:
+            reason, message = self._own_end_of_stream.reason, self._own_end_of_stream.message
         return StreamResult(status=None, reason=reason, message=message, pushback_ms=None, welcomed=self._welcomed)
 
     async def _open(self, wait: WaitThenDial) -> ClientCall:
@@ -313,15 +315,15 @@ class FakeDaemon:
             connection = self._connection = await self.dial()
         metadata = {ATTEMPT_METADATA: str(wait.attempt)} if self.levers.says_attempt else {}
         self._outgoing.call = call = await connection.call(service.SESSION, metadata)
-        leaf = connection.server_certificate
+        certificate = connection.server_certificate
         self.state = fast_replace(
             self.state, entries=self.commands.entries(), advertised=self._advertised(self.state.advertised)
         )
         self._step(
             Dialed(
                 fresh_nonce=self._world.ids.random_bytes(HELLO_NONCE_BYTES),
-                serving_not_before_ms=None if leaf is None else leaf.not_before_ms,
-                serving_not_after_ms=None if leaf is None else leaf.not_after_ms,
+                serving_not_before_ms=None if certificate is None else certificate.not_before_ms,
+                serving_not_after_ms=None if certificate is None else certificate.not_after_ms,
             )
         )
         self._schedule_tick()
@@ -355,6 +357,7 @@ class FakeDaemon:
 
     def _tick(self) -> None:
         heard_ms = 0 if self._connection is None else self._connection.last_heard_ms
+        # Commands bypass the state machine, so give it their lanes. There are none before the first Welcome.
         self.state = fast_replace(self.state, lanes=self.commands.lanes or self.state.lanes)
         self._step(DaemonTick(wall_ms=self._world.clock.now_ms(), load=NO_LOAD, last_heard_ms=heard_ms))
         self._schedule_tick()
@@ -432,7 +435,7 @@ class FakeDaemon:
             case node_effects.Warn():
                 self.warnings.append(effect)
             case node_effects.EndSession():
-                self._local_end = effect
+                self._own_end_of_stream = effect
                 self._outgoing.end()
             case _:
                 pass  # ignore journal writes and unsolicited answers
@@ -453,7 +456,8 @@ class FakeDaemon:
         for part in (self.tunnels, self.instances):
             if part is not None:
                 part.take_spec(desired)
-        spec_held, self._report = read_desired(desired, self.profile, before=self.state.advertised.applied_generation)
+        applied_before = self.state.advertised.applied_generation
+        spec_held, self._report = read_desired(desired, self.profile, before=applied_before)
         self._step(spec_held)
         self._report_status()
 
@@ -482,7 +486,8 @@ class FakeDaemon:
             proto_min=self.profile.proto_min,
             proto_max=self.profile.proto_max,
         )
-        advertised, journal = self._advertised(Advertised()), empty_journal(journal_id)
+        advertised = self._advertised(Advertised())
+        journal = empty_journal(journal_id)
         state, _ = node_state_machine.start(facts, advertised, journal, now_ms=self._world.clock.monotonic_ms())
         self.commands.process_id = facts.process_id
         return state

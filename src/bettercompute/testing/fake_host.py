@@ -97,7 +97,7 @@ class FakeHost:
             self._devices = DevicesPart(
                 self.gpus.ports(),
                 entries=lambda: self._spec.devices,
-                refusal=lambda: None,
+                refusal=lambda: None,  # a fake never has a reason to refuse its section
                 report_soon=self._report_soon,
                 conditions=self._conditions,
                 clock=self._clock,
@@ -107,7 +107,7 @@ class FakeHost:
             )
         if self.host is not None:
             self._instances = InstancesPart(
-                lambda _: self.host,
+                lambda _config: self.host,
                 entries=lambda: self._spec.instances,
                 refusal=lambda: None,
                 fetch_secret=_fake_secret,
@@ -196,13 +196,13 @@ class FakeHost:
 
 def inventory_of(gpus: MemoryGpus) -> bytes:
     """Return the inventory section `gpus` of the GPUs that are not divided."""
-    whole = [device for device in gpus.devices if not device.parent_id]
+    undivided = [device for device in gpus.devices if not device.parent_id]
     return messages.GpusInventory(
         gpus=[
             messages.Gpu(
                 pci_address=gpu.device_id, uuid=gpu.uuid, name=gpu.model, vendor="nvidia", memory_bytes=gpu.memory_bytes
             )
-            for gpu in whole
+            for gpu in undivided
         ]
     ).SerializeToString(deterministic=True)
 

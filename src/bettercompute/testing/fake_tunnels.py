@@ -153,7 +153,7 @@ class FakeTunnels:
             return
         self._used_tunnel_ids.add(ticket.tunnel_id)
         handler = self._current_handler()
-        if handler is None:
+        if handler is None:  # the test wants a node that never opens the tunnel
             return
         instance = instance_of(ticket.request)
         limit = TUNNELS_PER_INSTANCE_MAX if instance else TUNNELS_PER_NODE_MAX
@@ -179,6 +179,7 @@ class FakeTunnels:
             if closed is not None:
                 await tunnel.send(messages.TunnelFrame(closed=closed))
                 call.half_close()
+                # Wait for the other end to finish, so that the `cancel` below does not cut the tunnel first.
                 while await call.receive() is not None:
                     pass
         finally:

@@ -44,6 +44,10 @@ def _unreadable(fault: str) -> Reading:
     return Reading(fault=fault, message=f"it shows {fault}")
 
 
+def _without_pid(by_gpu: Mapping[str, Sequence[Process]], pid: int) -> dict[str, list[Process]]:
+    return {gpu_id: [process for process in processes if process.pid != pid] for gpu_id, processes in by_gpu.items()}
+
+
 class MemoryGpus:
     """All ports of a `DevicesPart`. Devices are named by their ids."""
 
@@ -72,7 +76,7 @@ class MemoryGpus:
         self.cluster_name = "first"
         self._undivided_gpus = {device.device_id: device for device in self.devices}
         # By GPU, the mode changes that take effect at its next reset.
-        self._pending: dict[str, dict[str, int]] = {}
+        self._pending_modes: dict[str, dict[str, int]] = {}
         # Counters for assertions.
         self.resets = Counter[str]()
         # Injected faults.
@@ -89,6 +93,7 @@ class MemoryGpus:
         self.shows: defaultdict[str, dict[str, Any]] = defaultdict(dict)
         """By GPU, further fields of the `Reading` that `examine` returns. A reset clears the field `errors`."""
         self.log: list[Xid] = []
+        """The errors that NVIDIA's driver has logged. It calls them Xids."""
         self._xids_read = 0
         self.failures: dict[str, Exception] = {}
         """A method of a port raises this, by the method's name."""
@@ -114,15 +119,9 @@ class MemoryGpus:
 
     def end(self, pid: int) -> None:
         """End a process."""
-        left = {
-            gpu_id: [process for process in processes if process.pid != pid]
-            for gpu_id, processes in self.processes.items()
-        }
-        self.processes = {gpu_id: processes for gpu_id, processes in left.items() if processes}
-        self.opened = {
-            gpu_id: [process for process in processes if process.pid != pid]
-            for gpu_id, processes in self.opened.items()
-        }
+        remaining = _without_pid(self.processes, pid)
+        self.processes = {gpu_id: processes for gpu_id, processes in remaining.items() if processes}
+        self.opened = _without_pid(self.opened, pid)
 
     def log_xid(self, address: str, number: int, text: str = "made up") -> None:
         """Let the driver log an error."""
@@ -160,32 +159,32 @@ class MemoryGpus:
 
     async def look(self) -> Sequence[messages.HostDevice]:
         """Return copies of `devices`."""
-        await self._called("look")
+        await self._simulate_call("look")
         return [messages.HostDevice.FromString(device.SerializeToString()) for device in self.devices]
 
     async def use_of(self, device: messages.HostDevice) -> Use | None:
         """Return the processes of a device. For a GPU divided by MIG, return the processes of all its parts."""
-        await self._called("use_of")
+        await self._simulate_call("use_of")
         while device.device_id in self.hangs:  # noqa: ASYNC110 - a test changes the set
             await asyncio.sleep(_POLL_S)
-        # NVML does not know a GPU that has no driver, and such a GPU has no UUID.
-        found = [gpu for gpu in self.devices if gpu.uuid and device.device_id in {gpu.device_id, gpu.parent_id}]
-        if not found:
+        known_to_nvml = [gpu for gpu in self.devices if gpu.uuid]  # a GPU without a driver has no UUID
+        itself_or_parts = [gpu for gpu in known_to_nvml if device.device_id in {gpu.device_id, gpu.parent_id}]
+        if not itself_or_parts:
             return None
-        gpu_ids = dict.fromkeys([device.device_id, *(gpu.device_id for gpu in found)])
+        gpu_ids = dict.fromkeys([device.device_id, *(gpu.device_id for gpu in itself_or_parts)])
         processes = tuple(process for gpu_id in gpu_ids for process in self.processes.get(gpu_id, ()))
-        return Use(processes=processes, divided=found[0].parent_id == device.device_id)
+        return Use(processes=processes, divided=itself_or_parts[0].parent_id == device.device_id)
 
     async def signal(self, processes: Sequence[Process], *, force: bool) -> None:
         """End the processes that are not immortal."""
-        await self._called("kill" if force else "terminate")
+        await self._simulate_call("kill" if force else "terminate")
         for process in processes:
             if process.pid not in self.immortal:
                 self.end(process.pid)
 
     async def reset(self, devices: Sequence[messages.HostDevice]) -> None:
         """Reset all of the devices, or none."""
-        await self._called("reset")
+        await self._simulate_call("reset")
         gpu_ids = {device.device_id for device in devices}
         while gpu_ids & self.reset_hangs:  # noqa: ASYNC110 - a test changes the set
             await asyncio.sleep(_POLL_S)
@@ -198,7 +197,7 @@ class MemoryGpus:
             raise DeviceFailed("the reset failed: In use by another client")
         self.resets.update(sorted(gpu_ids))
         for gpu_id in gpu_ids & self.modes.keys():
-            self.modes[gpu_id] |= _FACTORY_MODES | self._pending.pop(gpu_id, {})
+            self.modes[gpu_id] |= _FACTORY_MODES | self._pending_modes.pop(gpu_id, {})
             self.shows[gpu_id].pop("errors", None)
             if self.faults.get(gpu_id) == gpu_faults.UNCORRECTED:
                 del self.faults[gpu_id]
@@ -207,7 +206,7 @@ class MemoryGpus:
 
     async def examine(self, addresses: Collection[str]) -> Mapping[str, Reading]:
         """Build readings from `faults`, `modes` and `shows`. A GPU that is not in `devices` has the fault `GONE`."""
-        await self._called("examine")
+        await self._simulate_call("examine")
         while not self.hangs.isdisjoint(addresses):  # noqa: ASYNC110 - a test changes the set
             await asyncio.sleep(_POLL_S)
         device_by_address = {gpu.parent_id or gpu.device_id: gpu for gpu in self.devices}
@@ -236,19 +235,19 @@ class MemoryGpus:
 
     async def configure(self, device: messages.HostDevice, modes: Modes) -> None:
         """Change `modes`. ECC and MIG wait for a reset."""
-        await self._called("configure")
+        await self._simulate_call("configure")
         for name, value in modes.items():
-            modes_by_gpu = self._pending if name in {ECC, MIG} else self.modes
+            modes_by_gpu = self._pending_modes if name in {ECC, MIG} else self.modes
             modes_by_gpu.setdefault(device.device_id, {})[name] = value
 
     async def openers(self, devices: Sequence[messages.HostDevice]) -> Mapping[str, Sequence[Process]]:
         """Return the processes that `opened` lists for each device."""
-        await self._called("openers")
+        await self._simulate_call("openers")
         return {device.device_id: self.opened.get(device.device_id, ()) for device in devices}
 
     async def files_of(self, devices: Sequence[messages.HostDevice]) -> Sequence[str]:
         """Return a fake device file for each device."""
-        await self._called("files_of")
+        await self._simulate_call("files_of")
         return [f"/dev/{device.device_id}" for device in devices]
 
     # The port `units`: systemd and the host.
@@ -268,12 +267,12 @@ class MemoryGpus:
 
     async def open_slice(self, name: str, limits: messages.ResourceLimits, files: Sequence[str] = ()) -> None:
         """Add the slice to `slices`."""
-        await self._called("open_slice")
+        await self._simulate_call("open_slice")
         self.slices[name], self.slice_files[name] = limits, files
 
     async def close_slice(self, name: str) -> None:
         """Move the slice to `masks`, and end its processes."""
-        await self._called("close_slice")
+        await self._simulate_call("close_slice")
         self.slices.pop(name, None)
         self.masks.add(name)
         pids = {process.pid for processes in self.processes.values() for process in processes if name in process.slices}
@@ -283,52 +282,52 @@ class MemoryGpus:
 
     async def forget_slice(self, name: str) -> None:
         """Remove the slice from `masks`."""
-        await self._called("forget_slice")
+        await self._simulate_call("forget_slice")
         self.masks.discard(name)
 
     async def start_kubelet(self) -> None:
         """Let the kubelet run."""
-        await self._called("start_kubelet")
+        await self._simulate_call("start_kubelet")
         self.masks.discard("kubepods.slice")
         self.kubelet_runs = True
 
     async def stop_kubelet(self) -> None:
         """End the kubelet and its pods."""
-        await self._called("stop_kubelet")
+        await self._simulate_call("stop_kubelet")
         self.kubelet_runs = False
         await self.close_slice("kubepods.slice")
 
     async def running(self, units: Sequence[str]) -> Sequence[str]:
         """Return the units that are in `services`."""
-        await self._called("running")
+        await self._simulate_call("running")
         return [name for name in units if name in self.services]
 
     async def stop(self, units: Sequence[str]) -> None:
         """Remove the units from `services`."""
-        await self._called("stop")
+        await self._simulate_call("stop")
         self.services.difference_update(units)
 
     async def start(self, units: Sequence[str]) -> None:
         """Add the units to `services`."""
-        await self._called("start")
+        await self._simulate_call("start")
         self.services.update(units)
 
     # The port `records`: stored documents.
 
     async def read_all(self) -> dict[str, bytes]:
         """Return a copy of `records`."""
-        await self._called("read_all")
+        await self._simulate_call("read_all")
         return dict(self.records)
 
     async def write(self, name: str, document: bytes) -> None:
         """Store a document in `records`. An empty document deletes the record."""
-        await self._called("write")
+        await self._simulate_call("write")
         if document:
             self.records[name] = document
         else:
             self.records.pop(name, None)
 
-    async def _called(self, method: str) -> None:
+    async def _simulate_call(self, method: str) -> None:
         """Apply the hook, the delay and the failure that the test has set for a method."""
         await (asyncio.sleep(0) if self.on_call is None else self.on_call(method))
         if self.start_s and method in _DRIVER_CALLS:
