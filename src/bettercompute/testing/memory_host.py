@@ -3,8 +3,8 @@
 It outlives the daemon that uses it, as a machine does. Each call of a port can fail or take time, and the host
 remembers what was done to it. It uses no threads and no files, so it runs on virtual time.
 
-A port is one of the interfaces through which bcd's instance worker reaches a machine (see `Ports`). This one class
-implements them all.
+A port is one of the interfaces through which bcd's instance worker reaches a machine (see `Ports`). `MemoryHost`
+implements them all. A test injects a fault by a method's name, in `failures`, `delays_s` or `on_call`.
 
 An allocation is one placement of an instance on a host, and `entry` is the instance's spec. A copy is the image of a
 disk that is made for a backup. A `Plan` is a spec with the disks that its guest runs with. Methods of a port have short
@@ -117,14 +117,14 @@ class _MemoryIsos:
 
     files: dict[str, set[bytes]]
     """The SHA-256 of each downloaded ISO file, by allocation id."""
-    call: Callable[[str, str], Awaitable[None]]
-    """Applies injected delays and failures, given a method's name and an allocation id."""
+    inject_faults: Callable[[str, str], Awaitable[None]]
+    """`MemoryHost._call`, which takes a method's name and an allocation id."""
 
     def has(self, allocation_id: str, iso: messages.InstanceImage) -> bool:
         return iso.sha256 in self.files.get(allocation_id, ())
 
     async def fetch(self, allocation_id: str, iso: messages.InstanceImage, secret: Secret) -> None:  # noqa: ARG002 - nothing is downloaded
-        await self.call("fetch_iso", allocation_id)
+        await self.inject_faults("fetch_iso", allocation_id)
         self.files.setdefault(allocation_id, set()).add(iso.sha256)
 
     async def keep_only(self, allocation_id: str, isos: Collection[messages.InstanceImage]) -> None:
@@ -205,6 +205,7 @@ class MemoryHost:
         self.on_call: Callable[[str, str], Awaitable[None]] | None = None
         """Awaited before each method, with its name and the allocation id. It may wait or raise."""
         self._clock = clock
+        # The backups that `fetch` has downloaded for the next `prepare`, by allocation id and URL.
         self._downloaded: dict[str, dict[str, bytes]] = {}
         # The allocations that would have a folder on a real host: they have a record and were not discarded.
         self._folders: set[str] = set()
@@ -237,14 +238,20 @@ class MemoryHost:
 
     def running(self) -> set[str]:
         """Return the allocations whose guests run."""
-        return {key for key, guest in self.guests.items() if guest.state is GuestState.RUNNING and not guest.paused}
+        return {
+            allocation_id
+            for allocation_id, guest in self.guests.items()
+            if guest.state is GuestState.RUNNING and not guest.paused
+        }
 
     def make_empty(self, entry: messages.InstanceSpec) -> None:
         """Make the empty root disk for an incoming live migration."""
-        key = entry.allocation_id
-        self.disks[key] = MemoryDisk(allocation_id=key, rebuilds=entry.rebuilds, image_sha256=entry.image.sha256)
-        self.made.append(self.disks[key])
-        self.contents[key] = {_ROOT_VOLUME_ID: b""}
+        allocation_id = entry.allocation_id
+        self.disks[allocation_id] = MemoryDisk(
+            allocation_id=allocation_id, rebuilds=entry.rebuilds, image_sha256=entry.image.sha256
+        )
+        self.made.append(self.disks[allocation_id])
+        self.contents[allocation_id] = {_ROOT_VOLUME_ID: b""}
 
     def await_guest(self, plan: Plan) -> None:
         """Make the paused guest that receives an incoming live migration."""
@@ -310,12 +317,12 @@ class MemoryHost:
             self._changed()
 
     async def stop(self, allocation_id: str, *, force: bool) -> None:
-        """End the guest at once, unless it is deaf to the power button or waits for its storage pool."""
+        """End the guest at once. Without `force`, it runs on if it ignores the power button or waits for its pool."""
         await self.runtime_call("stop", allocation_id)
         if force:
             self.guests.pop(allocation_id, None)
             self._close_pool_disks(allocation_id, graceful=True)
-        elif allocation_id not in self.deaf and not (self.pools and self.pools.has_pending_write(allocation_id)):
+        elif allocation_id not in self.deaf and not self._waits_for_pool(allocation_id):
             self.turn_off(allocation_id)
 
     async def limit(self, plan: Plan) -> None:
@@ -347,14 +354,14 @@ class MemoryHost:
         """Return the guests as they were when the call began."""
         now_ms = self._clock.monotonic_ms()
         guests = {
-            key: Guest(
+            allocation_id: Guest(
                 state=guest.state,
                 cpu_ms=max(0, now_ms - guest.started_ms) // 10,
                 stalled=guest.stalled,
                 faults=guest.faults,
                 machine_type=guest.machine_type,
             )
-            for key, guest in self.guests.items()
+            for allocation_id, guest in self.guests.items()
         }
         await self.runtime_call("look")
         return guests
@@ -389,55 +396,57 @@ class MemoryHost:
 
     async def prepare(self, entry: messages.InstanceSpec, seed: Seed) -> tuple[Disk, ...]:
         """Make the disks that are missing or outdated by a rebuild. Inject faults for the root disk as `copy`."""
-        key = entry.allocation_id
-        await self._call("prepare", key)
+        allocation_id = entry.allocation_id
+        await self._call("prepare", allocation_id)
         missing = self._images_of_missing_disks(entry)
         needs_root_disk = _ROOT_VOLUME_ID in missing
         if needs_root_disk:
-            await self._call("copy", key)
-            self._discard_root_disk(key)
+            await self._call("copy", allocation_id)
+            self._discard_root_disk(allocation_id)
             # If the image is the backup of a cold migration, it brings the instance's snapshots along.
             url = backup_chains.url_of(backup_chains.id_in(entry.image.url), backup_chains.SNAPSHOTS)
             if packed := self.store.files.get(url):
                 self.unpack_snapshots(entry, packed)
-            self.disks[key] = MemoryDisk(allocation_id=key, rebuilds=entry.rebuilds, image_sha256=entry.image.sha256)
-            self.made.append(self.disks[key])
+            self.disks[allocation_id] = MemoryDisk(
+                allocation_id=allocation_id, rebuilds=entry.rebuilds, image_sha256=entry.image.sha256
+            )
+            self.made.append(self.disks[allocation_id])
         self._fill_disks(entry, missing)
-        self.seeds[key] = seed
+        self.seeds[allocation_id] = seed
         return self.attached(entry)
 
     def _fill_disks(self, spec: messages.InstanceSpec, missing: Mapping[str, messages.InstanceImage]) -> None:
         """Update `contents`. A `missing` disk starts with its downloaded backup, and any other new disk is empty."""
-        key = spec.allocation_id
-        downloaded = self._downloaded.pop(key, {})
+        allocation_id = spec.allocation_id
+        downloaded = self._downloaded.pop(allocation_id, {})
         contents = {volume.volume_id: b"" for volume in spec.volumes}
-        contents.update(self.contents.get(key, {}))
+        contents.update(self.contents.get(allocation_id, {}))
         for volume_id, image in missing.items():
             contents[volume_id] = downloaded[image.url] if is_backup(image) else b""
         for volume in spec.volumes:
             if volume.deleted:
                 contents.pop(volume.volume_id, None)
-        self.contents[key] = contents
+        self.contents[allocation_id] = contents
 
     async def snapshot(
         self, entry: messages.InstanceSpec, volume_id: str, *, write: Callable[[Disk, Path], Awaitable[None]] | None
     ) -> Copy:
-        """Return the disk's content."""
-        key = entry.allocation_id
-        if key not in self.disks or (content := self.contents.get(key, {}).get(volume_id)) is None:
+        """Return a copy of one disk for a single-file backup. Snapshots that a customer takes are made by `settle`."""
+        allocation_id = entry.allocation_id
+        if allocation_id not in self.disks or (content := self.contents.get(allocation_id, {}).get(volume_id)) is None:
             raise no_such_disk(volume_id)
         # `write` copies the disk of a running guest. Without it, the guest must stay off during the copy.
         if write is not None and not self.copies_fit:
             raise disk_full()
-        self.copying.add(key)
-        before = (self.starts[key], self.disks[key])
-        await self._call("snapshot", key)
+        self.copying.add(allocation_id)
+        version_before = self._disk_version(allocation_id)
+        await self._call("snapshot", allocation_id)
         if write is not None:
             await write(self.attached(entry)[0], Path("copy"))
-        elif key in self.disks:
-            assert key not in self.running(), "the worker copies the file of a guest that runs"
-            assert before == (self.starts[key], self.disks[key]), "the worker changes a disk while it is copied"
-        self.copying.discard(key)
+        elif allocation_id in self.disks:  # the instance may have been deleted meanwhile
+            assert allocation_id not in self.running(), "the worker copies the file of a guest that runs"
+            assert version_before == self._disk_version(allocation_id), "the worker changes a disk while it is copied"
+        self.copying.discard(allocation_id)
         bytes_by_volume = {volume.volume_id: volume.size_bytes for volume in entry.volumes}
         disk_bytes = bytes_by_volume.get(volume_id, entry.root_disk_bytes)
         content = _HEADER + content
@@ -448,6 +457,10 @@ class MemoryHost:
             disk_bytes=disk_bytes,
             in_place=not self.copies_fit,
         )
+
+    def _disk_version(self, allocation_id: str) -> tuple[int, MemoryDisk]:
+        """Return a value that changes when the guest starts, or when its root disk is rebuilt."""
+        return self.starts[allocation_id], self.disks[allocation_id]
 
     async def unfinished_copies(self) -> list[str]:
         """Return `copying`."""
@@ -516,20 +529,22 @@ class MemoryHost:
         tracked_ids: Sequence[str] = (),  # noqa: ARG002 - it tracks no changes
     ) -> messages.BackupManifest:
         """Put a full backup of each disk into `store`, under the URL by which a spec would restore it."""
-        key = entry.allocation_id
+        allocation_id = entry.allocation_id
         manifest = messages.BackupManifest(order=order, quiesced=not running)
-        sizes = pool_disks.sizes(entry)
-        if missing := [name for name in sizes if key not in self.disks or name not in self.contents[key]]:
-            raise no_such_disk(missing[0])
-        contents = dict(self.contents[key])
-        before = (self.starts[key], self.disks[key])
-        self.copying.add(key)
+        for volume_id in pool_disks.sizes(entry):  # it lists all disks of the spec, local ones too
+            if allocation_id not in self.disks or volume_id not in self.contents[allocation_id]:
+                raise no_such_disk(volume_id)
+        contents = dict(self.contents[allocation_id])
+        version_before = self._disk_version(allocation_id)
+        self.copying.add(allocation_id)
         if running:
-            await self.copy(key, self.attached(entry)[0], Path("copy"), lambda percent: progress("copying", percent))
+            await self.copy(
+                allocation_id, self.attached(entry)[0], Path("copy"), lambda percent: progress("copying", percent)
+            )
         await secret(f"{BACKUP_PREFIX}{order.backup_id}/0/0")  # as bcd does, request access to part 0 of file 0
-        await self._call("upload", key)
-        if not running and key in self.disks:
-            assert before == (self.starts[key], self.disks[key]), "the worker changes a disk while it is copied"
+        await self._call("upload", allocation_id)
+        if not running and allocation_id in self.disks:
+            assert version_before == self._disk_version(allocation_id), "the worker changes a disk while it is copied"
         self._store_disks(entry, manifest, contents)
         if order.with_snapshots:
             packed = self.pack_snapshots(entry)
@@ -539,7 +554,7 @@ class MemoryHost:
         return manifest
 
     def pack_snapshots(self, entry: messages.InstanceSpec) -> bytes:
-        """Return an instance's snapshots for a migration."""
+        """Return an instance's snapshots for a migration, as JSON with each disk's content in hex."""
         snapshots_by_time = self.snapshots.get(entry.allocation_id, {})
         texts = {
             at_ms: {name: content.hex() for name, content in disks.items()}
@@ -548,7 +563,7 @@ class MemoryHost:
         return json.dumps(texts).encode()
 
     def unpack_snapshots(self, entry: messages.InstanceSpec, packed: bytes) -> None:
-        """Keep the snapshots that the spec lists, or fail."""
+        """Keep those snapshots from `pack_snapshots` that the spec lists. Fail if one of them is missing."""
         texts = json.loads(packed)
         snapshots_by_time = self.snapshots[entry.allocation_id] = {}
         for snapshot in entry.snapshots:
@@ -564,6 +579,7 @@ class MemoryHost:
         secret: Secret,
         _progress: Progress,
     ) -> None:
+        """Upload the backup of a pooled instance. `contents` has its disks, as the pool's snapshots hold them."""
         await secret(f"{BACKUP_PREFIX}{manifest.order.backup_id}/0/0")
         await self._call("upload", spec.allocation_id)
         self._store_disks(spec, manifest, contents)
@@ -571,12 +587,14 @@ class MemoryHost:
     def _store_disks(
         self, spec: messages.InstanceSpec, manifest: messages.BackupManifest, contents: Mapping[str, bytes]
     ) -> None:
-        for name, disk_bytes in pool_disks.sizes(spec).items():
-            content = _HEADER + contents[name]
+        for volume_id, disk_bytes in pool_disks.sizes(spec).items():
+            content = _HEADER + contents[volume_id]
             if self.store.full:
                 raise store_full(len(content))
-            self._store_next_file(manifest, name, content)
-            file = manifest.files.add(volume_id=name, format="qcow2", disk_bytes=disk_bytes, size_bytes=len(content))
+            self._store_next_file(manifest, volume_id, content)
+            file = manifest.files.add(
+                volume_id=volume_id, format="qcow2", disk_bytes=disk_bytes, size_bytes=len(content)
+            )
             file.sha256 = hashlib.sha256(content).digest()
 
     def _store_next_file(self, manifest: messages.BackupManifest, name: str, content: bytes) -> None:
@@ -584,7 +602,8 @@ class MemoryHost:
         backup_id, file_number = manifest.order.backup_id, len(manifest.files)
         url = backup_chains.url_of(backup_id, name)
         self.store.files[url] = content
-        self.store.parts[Store(url="").part_name(backup_id, file_number, 0)] = url
+        first_part_name = Store(url="").part_name(backup_id, file_number, 0)
+        self.store.parts[first_part_name] = url
 
     async def verify(
         self,
@@ -606,19 +625,19 @@ class MemoryHost:
 
         A revert is atomic. Inject its faults as `revert`, which is called once per disk.
         """
-        key = entry.allocation_id
-        await self._call("settle", key)
-        snapshots_by_time = self.snapshots.setdefault(key, {})
+        allocation_id = entry.allocation_id
+        await self._call("settle", allocation_id)
+        snapshots_by_time = self.snapshots.setdefault(allocation_id, {})
         if entry.revert_to_ms and not running:
             for _ in snapshots_by_time[entry.revert_to_ms]:
-                await self._call("revert", key)
-            assert key not in self.running(), "the worker reverts the disk of a guest that runs"
-            self.contents[key] |= snapshots_by_time[entry.revert_to_ms]
+                await self._call("revert", allocation_id)
+            assert allocation_id not in self.running(), "the worker reverts the disk of a guest that runs"
+            self.contents[allocation_id] |= snapshots_by_time[entry.revert_to_ms]
         for snapshot in entry.snapshots:
             if snapshot.deleted:
                 snapshots_by_time.pop(snapshot.taken_at_ms, None)
             elif not snapshot.taken:
-                snapshots_by_time.setdefault(snapshot.taken_at_ms, dict(self.contents[key]))
+                snapshots_by_time.setdefault(snapshot.taken_at_ms, dict(self.contents[allocation_id]))
 
     # Network.
 
@@ -665,8 +684,15 @@ class MemoryHost:
         """Return the counters of the taps."""
         await self._call("traffic")
         now_ms = self._clock.monotonic_ms()
-        ages_ms = {key: max(0, now_ms - self.taps[key]) for key in allocation_ids if key in self.taps}
-        return {key: Traffic(received_bytes=2 * age_ms, sent_bytes=age_ms) for key, age_ms in ages_ms.items()}
+        ages_ms = {
+            allocation_id: max(0, now_ms - self.taps[allocation_id])
+            for allocation_id in allocation_ids
+            if allocation_id in self.taps
+        }
+        return {
+            allocation_id: Traffic(received_bytes=2 * age_ms, sent_bytes=age_ms)
+            for allocation_id, age_ms in ages_ms.items()
+        }
 
     async def nameservers(self) -> tuple[str, ...]:
         """Return an address that is reserved for examples."""
@@ -690,11 +716,12 @@ class MemoryHost:
 
     async def write(self, record: Record) -> None:
         """Store a record."""
-        key = record.entry.allocation_id
-        await self._call("write", key)
-        self.records[key], self._written_ms[key] = record, self._clock.now_ms()
+        allocation_id = record.entry.allocation_id
+        await self._call("write", allocation_id)
+        self.records[allocation_id] = record
+        self._written_ms[allocation_id] = self._clock.now_ms()
         if not record.deleted:
-            self._folders.add(key)
+            self._folders.add(allocation_id)
 
     async def secret(self, allocation_id: str, ref: str) -> bytes | None:
         """Return the value that was kept."""
@@ -707,9 +734,9 @@ class MemoryHost:
 
     async def forget_deleted(self, *, before_ms: int) -> None:
         """Remove the records of allocations that were discarded before this time."""
-        for key in self.records.keys() - self._folders:
-            if self._written_ms[key] < before_ms:
-                del self.records[key]
+        for allocation_id in self.records.keys() - self._folders:
+            if self._written_ms[allocation_id] < before_ms:
+                del self.records[allocation_id]
 
     async def _connect(self, spec: messages.InstanceSpec, port: int) -> socket.socket:
         raise InstanceFailed("no-guest", f"the guest {spec.name} is only pretended and has no port {port}")
@@ -730,6 +757,9 @@ class MemoryHost:
             raise wrong_hash(image, found)
         return content.removeprefix(_HEADER)
 
+    def _waits_for_pool(self, allocation_id: str) -> bool:
+        return self.pools is not None and self.pools.has_pending_write(allocation_id)
+
     def _close_pool_disks(self, allocation_id: str, *, graceful: bool) -> None:
         if self.pools is not None:
             self.pools.close(allocation_id, notifies_ceph=graceful)
@@ -746,13 +776,13 @@ class MemoryHost:
 
     def _images_of_missing_disks(self, spec: messages.InstanceSpec) -> dict[str, messages.InstanceImage]:
         """Return the images of the disks that must be made, by volume id."""
-        key = spec.allocation_id
+        allocation_id = spec.allocation_id
         images = {
             volume.volume_id: volume.image for volume in spec.volumes if volume.HasField("image") and not volume.deleted
         }
-        if key not in self.disks or self.disks[key].rebuilds < spec.rebuilds:
+        if allocation_id not in self.disks or self.disks[allocation_id].rebuilds < spec.rebuilds:
             return images | {_ROOT_VOLUME_ID: spec.image}
-        return {name: image for name, image in images.items() if name not in self.contents.get(key, {})}
+        return {name: image for name, image in images.items() if name not in self.contents.get(allocation_id, {})}
 
     def _end(self, allocation_id: str, state: GuestState) -> None:
         if allocation_id in self.running():
@@ -767,12 +797,13 @@ class MemoryHost:
             self.discarded.append(disk)
 
     async def runtime_call(self, method: str, allocation_id: str = "") -> None:
-        """Apply the delay and the failure that the test has set for a method of the runtime."""
+        """Apply the injected faults to a method of the runtime, which also fails while `runtime_down` is set."""
         await self._call(method, allocation_id)
         if self.runtime_down:
             raise RuntimeDown("the runtime is down")
 
     async def _call(self, method: str, allocation_id: str = "") -> None:
+        """Apply the delay and the failure that the test has set for a method of any port."""
         await asyncio.sleep(self.delays_s.get(method, 0))
         if self.on_call is not None:
             await self.on_call(method, allocation_id)

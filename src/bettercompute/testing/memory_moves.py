@@ -153,22 +153,23 @@ class MemoryMigration:
         progress: Callable[[int], None],
     ) -> None:
         """On the source: take a while, then pause the guest and copy it into the one that `expect` has made."""
-        key = plan.entry.allocation_id
-        target_host, target_key = self._link.expected[ends.peer]
+        source_allocation_id = plan.entry.allocation_id
+        target_host, target_allocation_id = self._link.expected[ends.peer]
         progress(50)
-        await self._host.runtime_call("send", key)
-        arriving = target_host.guests.get(target_key)
-        has_source_ended = key not in self._host.running()
+        await self._host.runtime_call("send", source_allocation_id)
+        arriving = target_host.guests.get(target_allocation_id)
+        has_source_ended = source_allocation_id not in self._host.running()
         if self._link.cuts or has_source_ended or arriving is None or arriving.state != GuestState.RUNNING:
             raise InstanceFailed("migration-failed", "a guest has ended, or the link has broken")
-        if self._host.pools is not None and self._host.pools.has_pending_write(key):
+        if self._host.pools is not None and self._host.pools.has_pending_write(source_allocation_id):
             raise InstanceFailed("migration-failed", "the guest's writes have not reached its storage pool")
-        self._host.guests[key].paused = True
-        arriving.instance_id = self._host.guests[key].instance_id
+        leaving = self._host.guests[source_allocation_id]
+        leaving.paused = True
+        arriving.instance_id = leaving.instance_id
         if target_host.pools is not None and plan.entry.HasField("pool"):
-            target_host.pools.adopt_migrated_guest(target_key)
+            target_host.pools.adopt_migrated_guest(target_allocation_id)
         else:
-            target_host.contents[target_key] = dict(self._host.contents[key])
+            target_host.contents[target_allocation_id] = dict(self._host.contents[source_allocation_id])
 
     async def paused_ms(self, allocation_id: str) -> int:
         """Return 0 as the time for which the guest was paused during `send`."""
@@ -181,9 +182,9 @@ class MemoryMigration:
 
     async def finish(self, plan: Plan, hardware: messages.GuestHardware | None = None) -> None:  # noqa: ARG002 - no agent
         """On the target: fail unless the guest has arrived."""
-        key = plan.entry.allocation_id
-        await self._host.runtime_call("finish", key)
-        guest = self._host.guests.get(key)
+        allocation_id = plan.entry.allocation_id
+        await self._host.runtime_call("finish", allocation_id)
+        guest = self._host.guests.get(allocation_id)
         # A guest gets its instance id only when `send` has copied it here.
         if guest is None or guest.state is not GuestState.RUNNING or not guest.instance_id:
             raise InstanceFailed("migration-failed", "the guest has not arrived")

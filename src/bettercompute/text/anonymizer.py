@@ -137,11 +137,13 @@ class Anonymizer:
         self._key = key
         self._secrets: set[str] = set()
         # {an identifier's first three letters: {all its letters: (the replacement letters, its spelling)}}
-        self._known: dict[str, dict[str, tuple[str, str]]] = {}
+        self._known_by_prefix: dict[str, dict[str, tuple[str, str]]] = {}
 
     def add_secret(self, secret: str) -> None:
         """Remove this value wherever it stands, also in the usual encodings."""
-        for part in {secret.strip(), *(line.strip() for line in secret.splitlines() if len(line) >= _DISTINCT_LETTERS)}:
+        # A log may show a secret of several lines, such as a private key, one line at a time.
+        long_lines = {line.strip() for line in secret.splitlines() if len(line) >= _DISTINCT_LETTERS}
+        for part in {secret.strip(), *long_lines}:
             if len(part) > _LETTERS_MIN:
                 data = part.encode(errors="replace")
                 encoded = base64.b64encode(data).decode().rstrip("=")
@@ -163,16 +165,19 @@ class Anonymizer:
                 return
         made_up = _respelled(identifier, self._made_up(letters))
         self._remember(identifier, made_up)
-        # Also remember the encodings in which the identifier may appear: escaped, or in a hex dump.
+        self._remember_encodings(identifier, made_up)
+
+    def _remember_encodings(self, identifier: str, made_up: str) -> None:
+        """Remember the other forms in which an identifier may appear, such as escaped or in a hex dump."""
         if not identifier.isascii():
             for escaped in (json.dumps(identifier)[1:-1], quote(identifier, errors="replace")):
                 self._remember(escaped, self._made_up(_letters(escaped)))
-        elif len(letters) >= _DIGITS_MIN:
+        elif len(_letters(identifier)) >= _DIGITS_MIN:
             self._remember(identifier.encode().hex(), made_up.encode().hex())
             if _SERVICE_TAG.fullmatch(identifier):
                 # Dell's express service code is the tag, read in base 36.
                 self.add(str(int(identifier, 36)))
-            # ATA's identify data has the two bytes of each word swapped.
+            # ATA's identify data has the two bytes of each word swapped. The identifier may begin at either byte.
             for padding in ("", " "):
                 self._remember(_swap_byte_pairs(padding + identifier), _swap_byte_pairs(padding + made_up))
 
@@ -189,19 +194,22 @@ class Anonymizer:
         elif isinstance(value, str | int) and _IDENTIFIER_KEY.search(name):
             self.add(str(value))
         elif isinstance(value, str):
-            for labelled in _LABELLED_IDENTIFIER.finditer(value):
-                quoted, after_equals, after_colon = labelled.groups()
-                found = quoted or after_equals or after_colon
-                # Prose, as in "cannot read the serial: permission denied", has several words and no digit.
-                is_prose = after_colon and " " in found.strip() and not re.search(r"\d", found)
-                if not is_prose:
-                    self.add(found)
-            # Learn the table's quoted values, but not its keys, which a colon follows.
-            for table in _IDENTIFIER_TABLE.findall(value):
-                self.learn(re.findall(r'"([^"\s:,]+)"(?!\s*:)', table), "serial")
-            for shaped in _SHAPED.finditer(value):
-                if shaped["uuid"] or shaped["octets"]:
-                    self.add(unquote(shaped[0]))
+            self._learn_from_text(value)
+
+    def _learn_from_text(self, text: str) -> None:
+        for labelled in _LABELLED_IDENTIFIER.finditer(text):
+            quoted, after_equals, after_colon = labelled.groups()
+            found = quoted or after_equals or after_colon
+            # Prose, as in "cannot read the serial: permission denied", has several words and no digit.
+            is_prose = after_colon and " " in found.strip() and not re.search(r"\d", found)
+            if not is_prose:
+                self.add(found)
+        # Learn the table's quoted values, but not its keys, which a colon follows.
+        for table in _IDENTIFIER_TABLE.findall(text):
+            self.learn(re.findall(r'"([^"\s:,]+)"(?!\s*:)', table), "serial")
+        for shaped in _SHAPED.finditer(text):
+            if shaped["uuid"] or shaped["octets"]:
+                self.add(unquote(shaped[0]))
 
     def text(self, text: str, name: str = "") -> str:
         """Return the text without secrets, and with its identifiers replaced. `name` is its key or file name."""
@@ -213,14 +221,16 @@ class Anonymizer:
         for secret in sorted(present, key=len, reverse=True):
             must_stand_alone = len(secret) < _DISTINCT_LETTERS
             text = re.sub(rf"\b{re.escape(secret)}\b" if must_stand_alone else re.escape(secret), REMOVED, text)
-        return _LABELLED_SECRET.sub(_without_value, redacted(_KEY_MATERIAL.sub(REMOVED, text)))
+        text = _KEY_MATERIAL.sub(REMOVED, text)
+        text = redacted(text)
+        return _LABELLED_SECRET.sub(_without_value, text)
 
     def identifiers(self, text: str, name: str = "") -> str:
         """Return the text with its identifiers replaced, and nothing removed."""
         chunks, end = [], 0
         for shaped in _SHAPED.finditer(text):
-            if shaped["ipv4"] and _VERSION.search(f"{name} {text[max(0, shaped.start() - 48) : shaped.start()]}"):
-                continue  # the key, or the text just before it, says that this is a version number
+            if shaped["ipv4"] and _is_version_number(shaped, name):
+                continue
             if (replacement := self._replace_shaped(shaped)) != shaped[0]:
                 chunks += [self.known(text[end : shaped.start()]), replacement]
                 end = shaped.end()
@@ -252,7 +262,9 @@ class Anonymizer:
 
     def _remember(self, spelling: str, made_up: str) -> None:
         letters = _letters(spelling)
-        self._known.setdefault(letters[:_LETTERS_MIN], {}).setdefault(letters, (_letters(made_up), spelling.lower()))
+        self._known_by_prefix.setdefault(letters[:_LETTERS_MIN], {}).setdefault(
+            letters, (_letters(made_up), spelling.lower())
+        )
 
     def _replace_known_in_line(self, line: str) -> str:
         """Replace the known identifiers in one line. Where several begin at one place, the longest wins.
@@ -261,12 +273,14 @@ class Anonymizer:
         counts in those letters, while `first`, `last` and `end` are positions in the line.
         """
         letters = _letters(line)
-        starts = [index for index in range(len(letters)) if letters[index : index + _LETTERS_MIN] in self._known]
+        starts = [
+            index for index in range(len(letters)) if letters[index : index + _LETTERS_MIN] in self._known_by_prefix
+        ]
         # For each letter, its position in the line.
         places = [letter.start() for letter in _LETTER.finditer(line)] if starts else []
         chunks, end = [], 0
         for index in starts:
-            known = self._known[letters[index : index + _LETTERS_MIN]]
+            known = self._known_by_prefix[letters[index : index + _LETTERS_MIN]]
             matches = [candidate for candidate in known if letters.startswith(candidate, index)]
             for found in sorted(matches, key=len, reverse=True):
                 made_up, spelling = known[found]
@@ -280,18 +294,20 @@ class Anonymizer:
         """Return the replacement for a match of `_SHAPED`."""
         text, letters = shaped[0], _letters(unquote(shaped[0]))
         if shaped["reverse"]:
-            return self._reverse_name(text, is_ipv6=shaped.string[shaped.end() : shaped.end() + 3].lower() == "ip6")
+            text_after = shaped.string[shaped.end() : shaped.end() + len("ip6")]
+            return self._reverse_name(text, is_ipv6=text_after.lower() == "ip6")
         if shaped["ipv4"] or shaped["ipv6"]:
             return quote(self._replace_address(unquote(text))) if "%" in text else self._replace_address(text)
         if _PLACEHOLDER.fullmatch(letters):
             return text
         made_up = _respelled(unquote(text), self._made_up(letters))
+        # The group `colon` is the separator between the octets. Put it back as it was written, such as `%3a`.
         return re.sub("[:-]", shaped["colon"], made_up) if shaped["colon"] else made_up
 
     def _made_up(self, letters: str) -> str:
         """Return as many replacement letters, which are always the same for the same letters."""
         if re.fullmatch(f"{_HEX}{{32}}", letters):
-            # Byte by byte, because firmware and IPMI give the bytes of one UUID in different orders.
+            # Replace a UUID byte by byte, because firmware and IPMI give the bytes of one UUID in different orders.
             data = bytes.fromhex(letters)
             unordered = bytes(sorted(data))
             table = self._hash(unordered.hex(), 256)
@@ -347,14 +363,24 @@ def _letters(text: str) -> str:
     return re.sub(r"[\W_]", "", text).replace("\u0130", "i").lower()
 
 
+def _is_version_number(shaped: re.Match[str], name: str) -> bool:
+    """Return whether the key `name`, or the text just before a match, says that this "IPv4 address" is a version."""
+    text_before = shaped.string[max(0, shaped.start() - 48) : shaped.start()]
+    return _VERSION.search(f"{name} {text_before}") is not None
+
+
 def _is_spelling(line: str, first: int, last: int, *, spelling: str) -> bool:
-    """Return whether this part of a line, which has an identifier's letters, is that identifier."""
-    found, letters = line[first:last].lower(), _letters(spelling)
-    alone = not line[first - 1 : first].isalnum() and not line[last : last + 1].isalnum()
-    # A short identifier must stand alone. A short number must also have its original separators.
-    if len(letters) < _DISTINCT_LETTERS or (letters.isdigit() and len(letters) < 2 * _DIGITS_MIN):
-        return alone and (found in spelling or not letters.isdigit())
-    return alone or found in spelling or found == letters
+    """Return whether `line[first:last]`, which has an identifier's letters, is that identifier and no coincidence."""
+    found = line[first:last].lower()
+    letters = _letters(spelling)
+    stands_alone = not line[first - 1 : first].isalnum() and not line[last : last + 1].isalnum()
+    has_original_separators = found in spelling
+    if letters.isdigit() and len(letters) < 2 * _DIGITS_MIN:  # the serial 123457 is not the time 12:34:57
+        return stands_alone and has_original_separators
+    if len(letters) < _DISTINCT_LETTERS:
+        return stands_alone
+    has_no_separators = found == letters
+    return stands_alone or has_original_separators or has_no_separators
 
 
 def _respelled(text: str, letters: str) -> str:

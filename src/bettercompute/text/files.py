@@ -39,7 +39,7 @@ _SPACES = re.compile(r"[^\S\t\n\r ]|[\u200b\u2060\ufeff]")
 _REPEATED_TABLE = re.compile(r"Cannot declare .* twice \(at (?:line (\d+), column \d+|end of document)\)", re.DOTALL)
 _REPEATED_TABLES_MAX: Final = 100
 # The position at the end of tomllib's error messages.
-_TOML_PLACE = re.compile(r"\s*\(at (?:line (\d+), column (\d+)|end of document)\)$")
+_TOML_PLACE = re.compile(r"\s*\(at (?:line (?P<line>\d+), column (?P<column>\d+)|end of document)\)$")
 _FENCE: Final = "this is a Markdown code fence: remove it"
 # A TOML line whose value is an unquoted word, such as `name = value`.
 _BARE_VALUE = re.compile(r"\s*[\w.\"-]+\s*=\s*(?![\d\"'\[{+-]|(?:true|false|inf|nan)\b)\S")
@@ -114,21 +114,27 @@ def parse_toml(text: str) -> dict[str, Any]:
         raise ValueError("it is not valid TOML: it is nested too deeply") from None
     except tomllib.TOMLDecodeError as error:
         message = str(error)
-        place = _TOML_PLACE.search(message)
-        if place is None or place[1] is None:
-            lines = text.splitlines()
-            number = len(lines)
-            where = "at its end"
-        else:
-            lines, number = text.split("\n"), int(place[1])
-            where = f"line {number}, character {place[2]}"
-        line = lines[number - 1] if 0 < number <= len(lines) else ""
-        cause = _typographic(line) or _toml_cause(line) or _TOML_PLACE.sub("", message)
+        where, line = _locate_toml_error(text, message)
+        cause = _typographic_cause(line) or _toml_cause(line) or _TOML_PLACE.sub("", message)
         if message.startswith("Cannot mutate immutable"):
             cause = "an earlier line sets this key with `=`, as in `roles = []`: remove that line"
         raise ValueError(f"it is not valid TOML: {where}: {cause}") from None
     except ValueError as error:  # also for a number with more digits than Python accepts
         raise ValueError(f"it is not valid TOML: {error}") from None
+
+
+def _locate_toml_error(text: str, message: str) -> tuple[str, str]:
+    """Return the position that tomllib's error message names, in words, and the line of `text` at that position."""
+    place = _TOML_PLACE.search(message)
+    if place is None or place["line"] is None:
+        lines = text.splitlines()
+        number = len(lines)
+        where = "at its end"
+    else:
+        lines = text.split("\n")
+        number = int(place["line"])
+        where = f"line {number}, character {place['column']}"
+    return where, lines[number - 1] if 0 < number <= len(lines) else ""
 
 
 def _parse_in_parts(text: str) -> dict[str, Any]:
@@ -143,14 +149,17 @@ def _parse_in_parts(text: str) -> dict[str, Any]:
             if (repeated := _REPEATED_TABLE.fullmatch(str(error))) is None:
                 raise
         lines = text.split("\n")
-        header_index = int(repeated[1] or len(lines)) - 1
-        _merge_tables(values, tomllib.loads("\n".join([*lines[:header_index], ""])))
+        header_line_number = int(repeated[1] or len(lines))  # "end of document" has no number, and is the last line
+        header_index = header_line_number - 1
+        text_before_header = "\n".join([*lines[:header_index], ""])
+        _merge_tables(values, tomllib.loads(text_before_header))
         text = "\n" * header_index + "\n".join(lines[header_index:])  # errors keep their line numbers
     raise ValueError(f"it repeats more than {_REPEATED_TABLES_MAX - 1} headers: join those tables")
 
 
-def _merge_tables(values: dict[str, Any], more: dict[str, Any], path: str = "") -> dict[str, Any]:
-    for key, value in more.items():
+def _merge_tables(values: dict[str, Any], additions: dict[str, Any], path: str = "") -> dict[str, Any]:
+    """Merge `additions` into `values`, and return `values`. `path` is the table's dotted name, for errors."""
+    for key, value in additions.items():
         if key not in values:
             values[key] = value
         elif isinstance(values[key], dict) and isinstance(value, dict):
@@ -190,6 +199,7 @@ def _toml_cause(line: str) -> str:
 
 
 def _json_cause(text: str, error: json.JSONDecodeError) -> str:
+    """Name the likely mistake at the error's position."""
     rest = text[error.pos :]
     before = text[: error.pos].rstrip()
     first = rest[:1]
@@ -209,7 +219,7 @@ def _json_cause(text: str, error: json.JSONDecodeError) -> str:
         return "write null, true and false in lower case"
     line = text.split("\n")[error.lineno - 1]
     from_error = line[max(0, error.colno - 1) :]
-    typographic = _typographic(from_error[:1])
+    typographic = _typographic_cause(from_error[:1])
     if typographic:
         return typographic
     if "property name" in error.msg and first:
@@ -231,7 +241,7 @@ _JSON_CAUSES: Final = {
 }
 
 
-def _typographic(line: str) -> str:
+def _typographic_cause(line: str) -> str:
     """Return the error text for a typographic quote or space in a line, or an empty string."""
     quote = next((letter for letter in line if letter in _QUOTES), "")
     if quote:
@@ -252,7 +262,7 @@ def _parse_int(text: str) -> int:
     return int(text)
 
 
-def _finite(text: str) -> float:
+def _parse_finite_float(text: str) -> float:
     number = float(text)
     if not math.isfinite(number):
         raise ValueError(f"it holds the number {text[:40]}, which is too large")
@@ -271,6 +281,6 @@ def _reject_conflicting_keys(pairs: Sequence[tuple[str, Any]]) -> dict[str, Any]
 _JSON: Final = json.JSONDecoder(
     parse_constant=_reject_constant,
     parse_int=_parse_int,
-    parse_float=_finite,
+    parse_float=_parse_finite_float,
     object_pairs_hook=_reject_conflicting_keys,
 )

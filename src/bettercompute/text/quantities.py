@@ -65,11 +65,11 @@ def parse_duration_ms(text: str, *, bare_ms: int = SECOND_MS) -> int:
             break
         if part["unit"]:
             unit_ms = _DURATION_UNITS.get(part["unit"].lower(), 0)
-        elif previous_unit_ms:
+        elif previous_unit_ms:  # a bare number after a unit, as in 1h30
             unit_ms = _NEXT_SMALLER.get(previous_unit_ms, 0)
-        else:
+        else:  # a bare number at the start
             unit_ms = bare_ms
-        # Stop at an unknown unit, or at one that is not smaller than the previous one.
+        # Stop at an unknown unit (0), or at one that is not smaller than the previous one. The rest is refused below.
         if not unit_ms or (previous_unit_ms and unit_ms >= previous_unit_ms):
             break
         total_ms += _scaled(part, unit_ms)
@@ -122,7 +122,8 @@ def format_duration(duration_ms: int) -> str:
 
 def format_period(duration_ms: int) -> str:
     """Return a measured duration, rounded up to a second: `42s`, `4m 10s`, `1d 2h 5s`."""
-    left_ms, parts = duration_ms + SECOND_MS - 1, []
+    left_ms = duration_ms + SECOND_MS - 1  # rounds up, because the loop drops what is left below a second
+    parts = []
     for name, unit_ms in (("d", _DAY_MS), ("h", _HOUR_MS), ("m", _MINUTE_MS), ("s", SECOND_MS)):
         count, left_ms = divmod(left_ms, unit_ms)
         if count:
@@ -178,4 +179,5 @@ def _scaled(part: re.Match[str], unit: int) -> int:
     """
     fraction = part["fraction"] or ""
     scale: int = 10 ** len(fraction)
-    return -(-int(part["whole"] + fraction) * unit // scale)
+    digits = int(part["whole"] + fraction)  # 1.25 is the digits 125 with the scale 100
+    return -(-digits * unit // scale)

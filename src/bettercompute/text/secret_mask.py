@@ -40,11 +40,7 @@ class SecretMask:
         # Hold back the end of the text if it is the beginning of a head, or of a form whose head is complete.
         partial_form_starts = [_partial_match_start(form, text) for form in forms]
         safe_end = min([self._partial_head_start(text), *partial_form_starts])
-        # Never split a complete secret. Bound the search, because one like 00000000 overlaps itself endlessly in a run
-        # of zeros.
-        earliest = safe_end - sum(map(len, forms))
-        while safe_end > earliest and (cut := _split_secret_start(forms, text, safe_end)) is not None:
-            safe_end = cut
+        safe_end = _end_outside_secrets(forms, text, safe_end)
         self._held_back = text[safe_end:]
         return _masked(forms, text[:safe_end])
 
@@ -79,8 +75,19 @@ def _forms(secret: bytes) -> set[bytes]:
     for part in parts:
         if len(part) >= LINE_BYTES_MIN:
             echoed = echoed_forms(part)
-            forms |= echoed | quoted_forms(part) | {line for form in echoed for line in form.splitlines()}
+            # `echo` may turn an escape such as \n into a line break, so mask the resulting lines too.
+            echoed_lines = {line for form in echoed for line in form.splitlines()}
+            forms |= echoed | quoted_forms(part) | echoed_lines
     return {form for form in forms if len(form) >= LINE_BYTES_MIN}
+
+
+def _end_outside_secrets(forms: list[bytes], text: bytes, end: int) -> int:
+    """Move `end` back until a cut there splits no complete secret, whose two halves would both go unmasked."""
+    # Bound the search, because a secret like 00000000 overlaps itself endlessly in a run of zeros.
+    earliest = end - sum(map(len, forms))
+    while end > earliest and (secret_start := _split_secret_start(forms, text, end)) is not None:
+        end = secret_start
+    return end
 
 
 def _split_secret_start(forms: list[bytes], text: bytes, end: int) -> int | None:
@@ -88,6 +95,7 @@ def _split_secret_start(forms: list[bytes], text: bytes, end: int) -> int | None
     if end == len(text):
         return None
     for form in forms:
+        # A match within these bounds has at least one byte on each side of the cut.
         found = text.find(form, max(0, end - len(form) + 1), end + len(form) - 1)
         if found >= 0:
             return found

@@ -66,7 +66,7 @@ async def power_on(bmc: MachineBmc, http: httpx.AsyncClient) -> NoReturn:
 async def _boot(bmc: MachineBmc, http: httpx.AsyncClient) -> None:
     """Try network and disks in turn, and run the first that boots."""
     machine = bmc.machine
-    bmc_wants_network_boot = bmc.take_override()
+    bmc_wants_network_boot = bmc.take_override()  # this uses up a one-time boot override
     tries_disks_first = not bmc_wants_network_boot and (machine.folder / "disk-first").exists()
     if tries_disks_first and await _boot_disk(machine):
         return
@@ -75,9 +75,9 @@ async def _boot(bmc: MachineBmc, http: httpx.AsyncClient) -> None:
             exit_mode = await _run_ramdisk(machine, *loaded)
             if exit_mode == "power-off":
                 machine.off_file.touch()
-            elif exit_mode == "kexec":
+            elif exit_mode == "kexec":  # the ramdisk starts the installed system without a reboot
                 await _boot_disk(machine)
-            return
+            return  # `power_on` starts over, unless the machine is off
         if await _boot_disk(machine):
             return
         await asyncio.sleep(_POLL_S)
@@ -91,14 +91,16 @@ async def _load_ramdisk(machine: PretendMachine, http: httpx.AsyncClient) -> tup
 
     now = asyncio.get_running_loop().time
     # Until a script has arrived, the first error ends the attempt. From then on, errors are retried for a while.
-    retry_until_s = 0.0
+    retry_until_s: float | None = None
     while True:
         try:
-            loads = _LOAD.findall((await fetch(f"script?uuid={machine.read_uuid()}")).text)
-            retry_until_s = retry_until_s or now() + _SCRIPT_RETRY_S
+            script = await fetch(f"script?uuid={machine.read_uuid()}")
+            loads = _LOAD.findall(script.text)
+            if retry_until_s is None:
+                retry_until_s = now() + _SCRIPT_RETRY_S
             files = [(await fetch(url)).content for url, _ in loads]
         except httpx.HTTPError:
-            if now() > retry_until_s:
+            if retry_until_s is None or now() > retry_until_s:
                 return None
             await asyncio.sleep(_POLL_S)
         else:
@@ -162,7 +164,8 @@ def _read_cidata(disk: Path) -> _Installed | None:
 
 async def _run_service(machine: PretendMachine, module: str, *arguments: str) -> None:
     """Run a module until it succeeds or is killed. One that fails is started again, as init would."""
-    pid_file, pause_s = machine.pid_file, _POLL_S
+    pid_file = machine.pid_file
+    pause_s = _POLL_S
     while True:
         process = await start_module(module, *arguments, log_path=machine.folder / "console.log")
         try:

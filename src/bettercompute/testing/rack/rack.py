@@ -1,6 +1,6 @@
 """A rack in the development stack: a site agent without DHCP, a web server for its images, and simulated machines.
 
-The site agent is the bcd that boots a rack's machines over the network. "The list" is `machines.csv`, which names each
+The site agent is the bcd that boots a rack's machines over the network. The rack's file `machines.csv` names each
 machine and its BMC login, as a hardware supplier's list would.
 """
 
@@ -46,7 +46,7 @@ class Rack:
 
     agent_id: str
     machines: list[PretendMachine]
-    # What the list says of each machine's BMC, by the machine's name.
+    # The URL and login of each machine's BMC, as columns of `machines_file`, by the machine's name.
     bmcs: dict[str, dict[str, str]] = field(repr=False)
     machines_file: Path
 
@@ -77,17 +77,17 @@ async def pretend_rack(stack: DevStack, *, count: int, say: Say) -> AsyncIterato
     bmcs = [MachineBmc(machine) for machine in machines]
     # The site agent starts later, so keep its port from other programs until the rack ends.
     reservation = contextlib.AsyncExitStack()
-    address = f"127.0.0.1:{reserve_loopback_port(reservation)}"
+    agent_address = f"127.0.0.1:{reserve_loopback_port(reservation)}"
     async with (
         reservation,
         _image_server(folder) as images_url,
-        supervised([_write_agent(stack, address=address)], stack.running, say=say),
-        httpx.AsyncClient(base_url=f"http://{address}", timeout=_HTTP_TIMEOUT_S, trust_env=False) as http,
+        supervised([_write_agent_config(stack, address=agent_address)], stack.running, say=say),
+        httpx.AsyncClient(base_url=f"http://{agent_address}", timeout=_HTTP_TIMEOUT_S, trust_env=False) as http,
         contextlib.AsyncExitStack() as servers,
     ):
         await _add_images(stack.running, folder / "images", url=images_url, say=say)
-        listed = {bmc.machine.name: servers.enter_context(_bmc_server(bmc)) for bmc in bmcs}
-        rack = Rack(agent_id=_AGENT_ID, machines=machines, bmcs=listed, machines_file=folder / "machines.csv")
+        bmc_columns = {bmc.machine.name: servers.enter_context(_bmc_server(bmc)) for bmc in bmcs}
+        rack = Rack(agent_id=_AGENT_ID, machines=machines, bmcs=bmc_columns, machines_file=folder / "machines.csv")
         _write_machines_file(rack)
         machine_tasks = [asyncio.create_task(_run_machine(bmc, http, say=say), name=bmc.machine.name) for bmc in bmcs]
         try:
@@ -100,7 +100,7 @@ async def pretend_rack(stack: DevStack, *, count: int, say: Say) -> AsyncIterato
 
 @contextlib.contextmanager
 def _bmc_server(bmc: MachineBmc) -> Iterator[dict[str, str]]:
-    """Serve a BMC, and yield its columns of the list."""
+    """Serve a BMC, and yield its columns of `machines.csv`."""
     listener = _listen_on_saved_port(bmc.machine.folder / "bmc/port")
     with BmcServer(bmc, certificate=bmc.certificate, listener=listener) as server:
         yield {"bmc": server.url, "bmc_user": bmc.user, "bmc_password": bmc.first_password}
@@ -123,7 +123,7 @@ async def _run_machine(bmc: MachineBmc, http: httpx.AsyncClient, *, say: Say) ->
         say(f"{bmc.machine.name} stays off until the stack is started again: {error}")
 
 
-def _write_agent(stack: DevStack, *, address: str) -> DevNode:
+def _write_agent_config(stack: DevStack, *, address: str) -> DevNode:
     home = stack.folder / "nodes" / _AGENT_ID
     home.mkdir(mode=0o700, parents=True, exist_ok=True)
     agent = DevNode(node_id=_AGENT_ID, config_path=home / "config.toml", log_path=home / "bcd.log", role=ROLE_SITE)
@@ -179,11 +179,12 @@ async def _image_server(folder: Path) -> AsyncIterator[str]:
 
 
 async def _add_images(running: RunningServer, folder: Path, *, url: str, say: Say) -> None:
+    """Build the images that `folder` lacks, and register all of them with the control plane under `url`."""
     headers = {"authorization": f"Bearer {running.operator_token}"}
     async with httpx.AsyncClient(
         base_url=running.api_url or "", headers=headers, timeout=_HTTP_TIMEOUT_S, trust_env=False
     ) as api:
-        for name, write, facts in (
+        for name, write, image_fields in (
             ("ramdisk", images.write_ramdisk, {"format": "ramdisk"}),
             ("demo", images.write_demo, {"format": "qcow2", "disk_bytes": images.DEMO_BYTES}),
         ):
@@ -194,7 +195,8 @@ async def _add_images(running: RunningServer, folder: Path, *, url: str, say: Sa
                 partial.replace(path)
             sha256 = hashlib.sha256(path.read_bytes()).hexdigest()
             answer = await api.post(
-                "/v1/images", json={"name": name, "url": f"{url}/{name}", "sha256": sha256, "replace": True, **facts}
+                "/v1/images",
+                json={"name": name, "url": f"{url}/{name}", "sha256": sha256, "replace": True, **image_fields},
             )
             if not answer.is_success:
                 say(f"the image {name} was not added: {answer.text[:500]}")

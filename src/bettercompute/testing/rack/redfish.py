@@ -159,6 +159,7 @@ class Redfish:
         # `network` or `disk`, for each time that the machine was switched on.
         self.boots: list[str] = []
         self.system_path = next(path for path, body in tree.items() if _RESET in body.get("Actions", {}))
+        # Some BMCs take the override in a separate object for pending settings, to which the system links.
         settings_link = tree[self.system_path].get("@Redfish.Settings", {}).get("SettingsObject", {})
         settings_path = settings_link.get("@odata.id", "").rstrip("/")
         settings_take_override = _TARGET in tree.get(settings_path, {}).get("Boot", {})
@@ -205,8 +206,8 @@ class Redfish:
 
     def switch_off(self, *, gracefully: bool) -> None:
         """Cut the power, or press the button."""
-        stays_on = gracefully and self.quirks.ignores_button
-        self.on = stays_on
+        is_ignored = gracefully and self.quirks.ignores_button
+        self.on = is_ignored  # the machine was on, and stays on only if it ignores the button
 
     def set_password(self, password: str) -> None:
         """Give the account a new password, which ends its sessions."""
@@ -239,28 +240,34 @@ class Redfish:
     def _quirk_error(self, path: str, request: Request) -> Answer | None:
         """Return the error that a quirk gives to this request, if any."""
         quirks = self.quirks
-        account = next(
-            (account_path for account_path, body in self.tree.items() if body.get("UserName") == self.user), ""
-        )
+        account = self._account_path()
         if self.password == quirks.factory_password and quirks.hides_account and path != ROOT:
             return error(HTTPStatus.UNAUTHORIZED, "SWC1908")
         if self.password == quirks.factory_password and path not in {ROOT, account}:
             return error(HTTPStatus.FORBIDDEN, "PasswordChangeRequired", account)
-        if self._is_soon_after_off("request", quirks.errors_after_off):
+        if self._spend_quirk_after_off("error", quirks.errors_after_off):
             return error(HTTPStatus.INTERNAL_SERVER_ERROR)
-        if self._is_soon_after_off("absence", quirks.absences_after_off):
+        if self._spend_quirk_after_off("absence", quirks.absences_after_off):
             return error(HTTPStatus.NOT_FOUND)
-        if self._is_soon_after_off("denial", quirks.denials_after_off):
+        if self._spend_quirk_after_off("denial", quirks.denials_after_off):
             self.refused_logins += 1
             return self._unauthorized()
-        if request.body.get("ResetType") == "On" and self._is_soon_after_off("on", quirks.conflicts_after_off):
+        if request.body.get("ResetType") == "On" and self._spend_quirk_after_off(
+            "conflict", quirks.conflicts_after_off
+        ):
             return error(HTTPStatus.CONFLICT, "ActionParameterValueConflict")
-        if (request.method != "GET" and self._is_busy()) or (quirks.board_needs_power and path == _UNPOWERED_BOARD):
+        if request.method != "GET" and self._spend_busy_quirk():
+            return error(HTTPStatus.SERVICE_UNAVAILABLE)
+        if quirks.board_needs_power and path == _UNPOWERED_BOARD:
             return error(HTTPStatus.SERVICE_UNAVAILABLE)
         return None
 
-    def _is_soon_after_off(self, counter: str, times: int) -> bool:
-        """Count a request, and return whether it is among the first `times` of its kind since the power-off."""
+    def _account_path(self) -> str:
+        """Return the path of the user's account. Empty: the tree has none."""
+        return next((path for path, body in self.tree.items() if body.get("UserName") == self.user), "")
+
+    def _spend_quirk_after_off(self, counter: str, times: int) -> bool:
+        """Count a request against a quirk that hits `times` requests after a power-off. Return whether it is hit."""
         if self._since_off is None:
             return False
         self._since_off[counter] += 1
@@ -296,7 +303,8 @@ class Redfish:
             self._refused_in_a_row += 1
         return False
 
-    def _is_busy(self) -> bool:
+    def _spend_busy_quirk(self) -> bool:
+        """Count a write against `busy_writes`, or start the period of `busy_s`. Return whether the BMC is busy."""
         if self.quirks.busy_writes:
             self.quirks.busy_writes -= 1
             return True
@@ -310,7 +318,7 @@ class Redfish:
         # Show the live power state, unless a test has put an unusual value into the tree.
         if path == self.system_path and body.get("PowerState") in {"On", "Off"}:
             body = body | {"PowerState": self._power_state()}
-        if path == self.system_path and self._is_soon_after_off("reading", self.quirks.blanks_after_off):
+        if path == self.system_path and self._spend_quirk_after_off("blank", self.quirks.blanks_after_off):
             body = body | {"PowerState": None}
         if self.quirks.lacks_mode and "Boot" in body:
             body = body | {"Boot": {name: value for name, value in body["Boot"].items() if name != _MODE}}
@@ -334,16 +342,21 @@ class Redfish:
     def _reset_action(self) -> dict[str, Any]:
         return dict(self.tree[self.system_path]["Actions"][_RESET])
 
-    def _reset(self, reset_type: object) -> Answer:
+    def _allowed_reset_types(self) -> Any:
+        """Return the list from the action's `ActionInfo` resource, else from the action itself, else all types."""
         action = self._reset_action()
-        allowed = action.get("ResetType@Redfish.AllowableValues", list(_POWER_STEPS))
         if info := self.tree.get(action.get("@Redfish.ActionInfo", "").rstrip("/")):
-            allowed = info["Parameters"][0]["AllowableValues"]
+            return info["Parameters"][0]["AllowableValues"]
+        return action.get("ResetType@Redfish.AllowableValues", list(_POWER_STEPS))
+
+    def _reset(self, reset_type: object) -> Answer:
+        allowed = self._allowed_reset_types()
         # The power button toggles the state.
         steps = (not self.is_on(),) if reset_type == "PushPowerButton" else _POWER_STEPS.get(str(reset_type))
         if not steps or reset_type not in allowed:
             return error(HTTPStatus.BAD_REQUEST)
-        if self.quirks.conflicts and steps == (self.is_on(),):
+        is_already_in_that_state = steps == (self.is_on(),)
+        if self.quirks.conflicts and is_already_in_that_state:
             return error(HTTPStatus.CONFLICT)
         if self.transition or (self.paused and reset_type in {"On", "ForceOn"}):
             return Answer(status=HTTPStatus.NO_CONTENT)  # accepted, but without effect

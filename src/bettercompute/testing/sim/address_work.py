@@ -27,7 +27,7 @@ _NETWORK = Network(name="public", ranges=(parse_range("203.0.113.8/30"),))
 _ADDRESSES = {"patient": "203.0.113.8/32", "calm": "203.0.113.9/32", "hasty": "203.0.113.10/32"}
 _FORCED = "hasty"
 _RULE = "one host answers for an address"
-_RECORDED = "SELECT allocation_id FROM address_uses WHERE prefix = $1::text::cidr AND until IS NULL"
+_RECORDED_HOLDERS_SQL = "SELECT allocation_id FROM address_uses WHERE prefix = $1::text::cidr AND until IS NULL"
 
 
 async def add_network(context: SimulationContext) -> None:
@@ -53,7 +53,7 @@ def unsettled(context: SimulationContext) -> Iterator[tuple[str, str]]:
     if not context.scenario.work.address_every_s:
         return
     for name, prefix in _ADDRESSES.items():
-        if len(holders := _holders(context, prefix)) > 1 and not _is_reported(context, prefix):
+        if len(holders := _holders(context, prefix)) > 1 and not _is_conflict_reported(context, prefix):
             yield _RULE, f"{name} stays with {holders}"
 
 
@@ -65,10 +65,10 @@ async def _send_requests(context: SimulationContext) -> None:
         # A row with `part_of` is a migration's hidden second instance.
         running = [instance_id for (instance_id,), row in rows if row["state"] == "running" and not row["part_of"]]
         name = rng.choice(list(_ADDRESSES))
-        is_there = any(row["name"] == name for row in context.ledger.rows["floating_addresses"].values())
+        address_exists = any(row["name"] == name for row in context.ledger.rows["floating_addresses"].values())
         # `assign` is 12 times as likely as each other verb, but needs a running instance.
         assigns = ["assign"] * 12 if running else []
-        verb = rng.choice((*assigns, "unassign", "remove")) if is_there else "add"
+        verb = rng.choice((*assigns, "unassign", "remove")) if address_exists else "add"
         request = partial(_request, context, verb=verb, name=name, instance_id=rng.choice(running or [""]))
         await context.ask(f"address-{verb}", name, request)
 
@@ -91,8 +91,9 @@ async def _request(
 
 
 async def _check_holders_for_ever(context: SimulationContext) -> None:
+    """Record a violation whenever two hosts answer for one address without an excuse."""
     last_holders: dict[str, dict[str, str]] = {}
-    exempt = {name: set[str]() for name in _ADDRESSES}
+    exempt_allocations = {name: set[str]() for name in _ADDRESSES}
     last_timeline = context.server.timeline
     while True:
         await asyncio.sleep(0.1)
@@ -100,17 +101,25 @@ async def _check_holders_for_ever(context: SimulationContext) -> None:
         is_restored = context.server.timeline != last_timeline
         last_timeline = context.server.timeline
         for name, prefix in _ADDRESSES.items():
-            if is_restored or exempt[name]:
-                exempt[name] = _exempt_after_lost_commits(context, prefix, exempt[name], is_restored=is_restored)
-            holders = _holders(context, prefix, except_for=exempt[name])
-            # The old guest of a recovered (`repaired`) instance runs on until its host learns of the recovery.
-            is_excused = name == _FORCED or not context.instances.repaired.isdisjoint(holders.values())
-            if len(holders) > 1 and not (is_excused or context.instances.declared_lost):
+            exempt = exempt_allocations[name]
+            if is_restored or exempt:
+                exempt = _exempt_after_lost_commits(context, prefix, exempt, is_restored=is_restored)
+                exempt_allocations[name] = exempt
+            holders = _holders(context, prefix, except_for=exempt)
+            if len(holders) > 1 and not _may_have_two_holders(context, name, holders):
                 context.violations.add(_RULE, f"{name} is with {holders}")
             if holders:
                 if name in last_holders and holders != last_holders[name]:
                     context.frames.met["address-moved"] += 1
                 last_holders[name] = holders
+
+
+def _may_have_two_holders(context: SimulationContext, name: str, holders: dict[str, str]) -> bool:
+    # The old guest of a recovered instance runs on until its host learns of the recovery.
+    has_recovered_holder = not context.instances.repaired.isdisjoint(holders.values())
+    # A host that was only cut off goes on answering for the addresses that were taken from it.
+    is_a_host_wrongly_lost = bool(context.instances.declared_lost)
+    return name == _FORCED or has_recovered_holder or is_a_host_wrongly_lost
 
 
 def _exempt_after_lost_commits(
@@ -122,7 +131,7 @@ def _exempt_after_lost_commits(
     for a host that is declared lost or was long offline. The exemption ends when the host releases the address, or when
     the allocation is its only recorded holder.
     """
-    recorded = {row["allocation_id"] for row in context.server.query(_RECORDED, prefix)}
+    recorded = {row["allocation_id"] for row in context.server.query(_RECORDED_HOLDERS_SQL, prefix)}
     holding = {
         allocation_id
         for host in context.instances.hosts.values()
@@ -149,7 +158,7 @@ def _holders(context: SimulationContext, prefix: str, *, except_for: Container[s
     }
 
 
-def _is_reported(context: SimulationContext, prefix: str) -> bool:
+def _is_conflict_reported(context: SimulationContext, prefix: str) -> bool:
     """Return whether a node's condition reports a conflict about this address.
 
     After a restore two specs may have one address. The condition then asks an operator to assign it again.

@@ -99,7 +99,7 @@ class BcdNode:
         cls, node_id: str, *, parts: SimulatedNodeParts, clock: SimulatedClock, storage: StorageBackend | None = None
     ) -> BcdNode:
         """Make a node that has joined, in a new folder."""
-        node = cls(node_id, node_id, parts, clock, storage=storage)
+        node = cls(name=node_id, node_id=node_id, parts=parts, clock=clock, storage=storage)
         for path, content in (("proc/sys/kernel/random/boot_id", "boot-1\n"), ("etc/machine-id", f"{node_id}\n")):
             file = node.root / path
             file.parent.mkdir(parents=True, exist_ok=True)
@@ -116,6 +116,7 @@ class BcdNode:
 
     @property
     def _disk_name(self) -> str:
+        """Return the name of the machine whose disk it uses. A second daemon uses the first daemon's disk."""
         return (self.beside or self).name
 
     @property
@@ -145,20 +146,21 @@ class BcdNode:
         return node is not None and node.connection.state == "connected"
 
     @property
-    def _state(self) -> Any:
+    def _session_state(self) -> Any:
         """Return the state of the daemon's session driver. None: the daemon has not created its driver yet."""
         node = self._runtime
+        # `NodeRuntime` has no attribute `driver` until it runs.
         return None if node is None or not hasattr(node, "driver") else node.driver.state
 
     @property
     def idle(self) -> bool:
         """Return whether all its results and events are acked."""
-        state = self._state
+        state = self._session_state
         return state is not None and not self._unacked_commands() and state.acked_event_seq == state.last_event_seq
 
     def _unacked_commands(self) -> list[str]:
         """Return the unacked commands, except those that an earlier process left unfinished."""
-        state = self._state
+        state = self._session_state
         return sorted(
             entry.command_id
             for entry in state.entries.values()
@@ -168,7 +170,7 @@ class BcdNode:
     @property
     def owed(self) -> str:
         """Return what is not acked yet, for messages."""
-        state = self._state
+        state = self._session_state
         if state is None:
             return "nothing: it does not run"
         return f"commands {self._unacked_commands()}, events {state.acked_event_seq} to {state.last_event_seq}"
@@ -182,7 +184,7 @@ class BcdNode:
     @property
     def journal(self) -> tuple[str, int]:
         """Return the id of its journal and its last event's seq."""
-        state = self._state
+        state = self._session_state
         return ("", 0) if state is None else (state.journal_id, state.last_event_seq)
 
     def start(self) -> None:
@@ -223,15 +225,16 @@ class BcdNode:
     def _make_agent(self, process: SimulatedProcess) -> Agent:
         rules = self.parts.rules
 
-        # The checks are told whenever a command's effect starts.
-        def began(context: HandlerContext) -> None:
+        def check_command_start(context: HandlerContext) -> None:
             if rules is not None:
                 rules.began(self.node_id, context.command_id, context.kind, who=process.name)
                 rules.durability.began(self.name, context.command_id)
 
         # With `largest_messages`, results are padded to the protocol's size limit.
         filler = padding(MAX_COMMAND_BODY_BYTES) if self.parts.largest_messages else b""
-        handlers: dict[str, Handler] = {kind: SimulatedHandler(kind, began, filler) for kind in DURATIONS_S}
+        handlers: dict[str, Handler] = {
+            kind: SimulatedHandler(kind, check_command_start, filler) for kind in DURATIONS_S
+        }
         world = make_world(f"{self.parts.seed} {process.name}", clock=self.clock)
         parts = DaemonParts(
             world=world,
@@ -255,16 +258,19 @@ class BcdNode:
         )
 
     def _open_disk(self, folder: Path, *, limits: JournalLimits) -> FillableDisk:
-        other_daemon_has_it = any(other is not None and other.disk is not None for other in (self.beside, self.rival))
-        if other_daemon_has_it:
+        """Open the journal's database, and have each of its commits reported to the durability checks."""
+        is_open_in_other_daemon = any(
+            other is not None and other.disk is not None for other in (self.beside, self.rival)
+        )
+        if is_open_in_other_daemon:
             assert self.parts.rules is not None, "only faults start a second daemon"
-            self.parts.rules.opened_twice(self.node_id)
-        wrote = None
+            self.parts.rules.opened_twice(self.node_id)  # a violation: the folder's lock should have prevented this
+        on_commit = None
         if self.parts.rules is not None:
             durability = self.parts.rules.durability
             durability.runs_on(self.name, disk=self._disk_name)
-            wrote = functools.partial(durability.wrote, self._disk_name)
-        self.disk = FillableDisk(folder, limits=limits, full=lambda: self.disk_full, wrote=wrote)
+            on_commit = functools.partial(durability.wrote, self._disk_name)
+        self.disk = FillableDisk(folder, limits=limits, full=lambda: self.disk_full, wrote=on_commit)
         return self.disk
 
     async def _dial(self, clock: Clock, target: DialTarget) -> Connection:
@@ -399,6 +405,7 @@ class BcdNode:
         self.start()
 
     def _join_first(self) -> None:
+        """Give the node its first identity straight from the control plane's keys, without a gateway."""
         registrar = self.parts.registrar
         store = IdentityStore(self.state_dir)
         request = store.pending(RequestPurpose.JOIN, label="first")

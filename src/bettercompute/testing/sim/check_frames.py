@@ -22,6 +22,7 @@ from bettercompute.testing.sim.invariants import TERMINAL_FROM, Violations
 from bettercompute.testing.sim.ledger import Ledger
 
 ENDS = frozenset({messages.COMMAND_STATE_SUCCEEDED, messages.COMMAND_STATE_FAILED, messages.COMMAND_STATE_CANCELLED})
+_NEVER_MS = -1  # before every time on the simulation's clock
 
 
 @dataclass(slots=True)
@@ -91,9 +92,11 @@ class DurabilityRules:
     def memory_gone(self, node_id: str) -> None:
         """Record that a node may have lost its command history and its spec."""
         self._journal_lost_ms[node_id] = self._monotonic_ms()
-        # Also reset every machine without a disk.
-        for machine in [key for key in self._generations if key == node_id or key not in self._disk_of]:
-            self._generations.pop(machine)
+        for machine in list(self._generations):
+            is_diskless = machine not in self._disk_of
+            # The original machine is named after its node. Diskless machines are all reset, whatever their node.
+            if machine == node_id or is_diskless:
+                del self._generations[machine]
 
     # Frames
 
@@ -133,6 +136,7 @@ class DurabilityRules:
         return None if disk is None else self._disks[disk]
 
     def _check_update(self, node_id: str, update: messages.CommandUpdate, *, machine: str) -> None:
+        """Check that the reported state is on the machine's disk, and remember a rejection or an outcome."""
         command_id, state = update.command_id, update.state
         durable = self._durable(machine)
         if durable is not None:
@@ -144,14 +148,18 @@ class DurabilityRules:
         # BUSY is the one rejection that does not end the command.
         if state == messages.COMMAND_STATE_REJECTED and not is_busy(update):
             self._rejected.add(command_id)
-        if state not in ENDS:
-            return
+        if state in ENDS:
+            self._check_single_outcome(node_id, update, machine=machine)
+
+    def _check_single_outcome(self, node_id: str, update: messages.CommandUpdate, *, machine: str) -> None:
+        """Record an outcome. It must equal each one that the machine has reported from the same journal."""
+        command_id, state = update.command_id, update.state
         reported = self._ends.setdefault(command_id, [])
         row = self._ledger.row("commands", command_id)
         late = row is None or row["state"] >= TERMINAL_FROM
         end = End(machine, state, self._monotonic_ms(), late, update.reason)
         for earlier in reported:
-            same_journal = earlier.machine == machine and self._journal_lost_ms.get(node_id, -1) < earlier.at_ms
+            same_journal = earlier.machine == machine and self._journal_lost_ms.get(node_id, _NEVER_MS) < earlier.at_ms
             if same_journal and earlier.state != state:
                 self._violations.add(
                     "a node reports one outcome per command", f"{command_id}: {earlier}, and then {end}"
@@ -181,5 +189,5 @@ class DurabilityRules:
             # The node keeps no record of a rejected command, so it answers a cancel that was already on its way with
             # CANCELLED. The rejection came first, so FAILED is the right outcome.
             ends = [end for end in ends if end.state != messages.COMMAND_STATE_CANCELLED]
-        since_ms = max(since_ms, self._journal_lost_ms.get(node_id, -1))
+        since_ms = max(since_ms, self._journal_lost_ms.get(node_id, _NEVER_MS))
         return next((end for end in ends if not end.late and end.at_ms > since_ms), None)

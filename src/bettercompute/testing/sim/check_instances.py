@@ -31,8 +31,9 @@ class InstanceRules:
     def __init__(self, ledger: Ledger, violations: Violations) -> None:
         self.hosts: dict[str, MemoryHost] = {}
         self.deletes: set[str] = set()
+        """The allocations that the operator has asked to delete, even if no answer came."""
         self.rebuilds = Counter[str]()
-        """The deletes and rebuilds that the operator has requested, by allocation, even if no answer came."""
+        """How often the operator has asked to rebuild each allocation, even if no answer came."""
         self.given_up: set[str] = set()
         """The instances and allocations that the operator has asked to delete or rebuild."""
         self.repaired: set[str] = set()
@@ -50,12 +51,12 @@ class InstanceRules:
         """The allocations that have belonged to a migration's hidden second instance. The migration may delete them."""
         self._holders_by_line: dict[bytes, set[str]] = {}
         """For each line that a guest has written: its instance id, and the allocations whose disks have held it."""
-        self._numbers = itertools.count()
+        self._line_numbers = itertools.count()
         self._ledger = ledger
         self._violations = violations
 
     def judge(self, client: str, changes: Sequence[RowChange]) -> None:
-        """Check one transaction. `client` is the name of the process."""
+        """Check one transaction of the process `client`, and note its workflows and migrations for later checks."""
         for change in changes:
             if change.new is None:
                 continue
@@ -76,7 +77,7 @@ class InstanceRules:
         """Let each guest that runs write a line of its own to its disk."""
         for host in self.hosts.values():
             for allocation_id in sorted(host.running()):
-                line = b"line %d" % next(self._numbers)
+                line = b"line %d" % next(self._line_numbers)
                 host.contents[allocation_id][""] += line + b"\n"  # the root disk has an empty volume id
                 spec = host.records[allocation_id].entry
                 self._holders_by_line[line] = {spec.instance_id, allocation_id}
@@ -86,25 +87,29 @@ class InstanceRules:
 
     def look(self) -> None:
         """Check what the hosts have done so far."""
-        guests = Counter[str]()
+        running_by_instance = Counter[str]()
         for node_id, host in self.hosts.items():
             specs = [host.guests[allocation_id].plan.entry for allocation_id in sorted(host.running())]
-            guests.update(host.guests[allocation_id].instance_id for allocation_id in host.running())
+            running_by_instance.update(host.guests[allocation_id].instance_id for allocation_id in host.running())
             if (used := sum(spec.memory_bytes + EMULATOR_BYTES for spec in specs)) > self._memory_of(node_id):
                 self._violations.add("no host is oversold", f"the guests of {node_id} take {used} bytes")
-            for disk, count in Counter((disk.allocation_id, disk.rebuilds) for disk in host.made).items():
-                if count > 1:
-                    self._violations.add("no guest twice", f"{node_id} has made the disk {disk} again")
-            for allocation_id, count in Counter(disk.allocation_id for disk in host.discarded).items():
-                # Each rebuild may discard one disk, and a delete or a migration one more.
-                discards_max = self.rebuilds[allocation_id] + (1 if self._may_be_deleted(allocation_id) else 0)
-                if count > discards_max:
-                    self._violations.add("no wanted disk is destroyed", f"{node_id} has discarded {allocation_id}")
-        for instance_id, count in guests.items():
+            self._check_disk_history(node_id, host)
+        for instance_id, count in running_by_instance.items():
             if count > 1 and instance_id not in self.repaired:
                 self._violations.add("no guest twice", f"{instance_id} runs {count} times")
         self._check_written_lines()
         self._check_handovers()
+
+    def _check_disk_history(self, node_id: str, host: MemoryHost) -> None:
+        """Check that a host has made no root disk twice, and has discarded none without a request."""
+        for disk, count in Counter((disk.allocation_id, disk.rebuilds) for disk in host.made).items():
+            if count > 1:
+                self._violations.add("no guest twice", f"{node_id} has made the disk {disk} again")
+        for allocation_id, count in Counter(disk.allocation_id for disk in host.discarded).items():
+            # Each rebuild may discard one disk, and a delete or a migration one more.
+            discards_max = self.rebuilds[allocation_id] + (1 if self._may_be_deleted(allocation_id) else 0)
+            if count > discards_max:
+                self._violations.add("no wanted disk is destroyed", f"{node_id} has discarded {allocation_id}")
 
     def _may_be_deleted(self, allocation_id: str) -> bool:
         """Return whether the operator or a migration had a reason to delete an allocation."""
@@ -112,9 +117,10 @@ class InstanceRules:
 
     def _check_handovers(self) -> None:
         """Check that no live migration was both released by its source host and dropped by its target host."""
-        moves = [record.move for host in self.hosts.values() for record in host.records.values()]
-        released = {side.move.move_id for side in moves if side.stage == handover.RELEASED}
-        for side in moves:
+        # The source and the target each record their own side of a migration.
+        sides = [record.move for host in self.hosts.values() for record in host.records.values()]
+        released = {side.move.move_id for side in sides if side.stage == handover.RELEASED}
+        for side in sides:
             if side.stage == handover.DROPPED and side.move.move_id in released:
                 self._violations.add("one host keeps the guest", f"both hosts have given it up in {side.move.move_id}")
 
@@ -136,7 +142,7 @@ class InstanceRules:
         `called_for` are the instances about which an event has alerted an operator.
         """
         self.look()
-        listed: set[str] = set()
+        allocations_with_instance: set[str] = set()
         for row in self._ledger.rows["instances"].values():
             allocation_id = row["allocation_id"]
             allocation = self._ledger.rows["allocations"][allocation_id,]
@@ -145,18 +151,18 @@ class InstanceRules:
             holds_capacity = allocation["state"] != "ended"
             found = (has_disk, runs, holds_capacity)
             is_explained = self._is_explained_by_lost_commits(row, found, called_for)
-            if not is_explained and found not in _SETTLED.get(row["state"], ()):
+            if not is_explained and found not in _AGREEING_FACTS.get(row["state"], ()):
                 yield "rows and hosts agree", f"{row}: has a disk, runs, has room: {found}"
             if row["part_of"] and row["state"] != "deleted":
                 yield "every move ends", f"{row} is left of one"
-            listed.add(allocation_id)
+            allocations_with_instance.add(allocation_id)
         for (allocation_id,), row in self._ledger.rows["allocations"].items():
-            if row["state"] != "ended" and allocation_id not in listed:
+            if row["state"] != "ended" and allocation_id not in allocations_with_instance:
                 yield "all room comes free", str(row)
         for row in self._ledger.rows["workflows"].values():
             if row["rollout_id"] is None and row["state"] == "running":
                 yield "every move ends", str(row)
-        yield from self._unsettled_hosts(listed)
+        yield from self._unsettled_hosts(allocations_with_instance)
 
     def _is_explained_by_lost_commits(
         self, row: Values, found: tuple[bool, bool, bool], called_for: Container[str]
@@ -179,16 +185,17 @@ class InstanceRules:
         stays_without_host = row["reason"] == "host-unknown" and not self._is_on_a_host(row["instance_id"])
         return bool(stays_deleted or stays_empty or stays_behind or stays_without_host)
 
-    def _unsettled_hosts(self, listed: set[str]) -> Iterator[tuple[str, str]]:
-        """Yield oversold hosts, paused guests, and disks whose allocations are not among the `listed` ones."""
+    def _unsettled_hosts(self, allocations_with_instance: set[str]) -> Iterator[tuple[str, str]]:
+        """Yield oversold hosts, paused guests, and disks that belong to no instance in the database."""
         for node_id, host in self.hosts.items():
             if self._is_oversold(node_id):
                 yield "no host is oversold", f"the allocations of {node_id} take more than it has"
             for allocation_id, guest in host.guests.items():
                 if guest.paused and guest.state is GuestState.RUNNING:
                     yield "no guest stays paused", f"{node_id} has {allocation_id}"
-            for allocation_id in sorted(host.disks.keys() - listed):
-                # The database has forgotten a recovery of which the old host never heard. A person must choose.
+            for allocation_id in sorted(host.disks.keys() - allocations_with_instance):
+                # A recovered instance is exempt: the database may have forgotten a recovery of which the old host
+                # never heard. Then a person must choose between the two copies.
                 if host.records[allocation_id].entry.instance_id not in self.repaired:
                     yield "every guest is listed", f"{node_id} has {allocation_id}"
 
@@ -219,7 +226,7 @@ def _has_grown(change: RowChange) -> bool:
 
 
 # By the instance's state: whether it has a disk, runs, and holds capacity. If it never ran, it may have no disk.
-_SETTLED = {
+_AGREEING_FACTS = {
     "running": [(True, True, True)],
     "off": [(True, False, True)],
     "stopped": [(True, False, True), (False, False, True)],

@@ -136,6 +136,7 @@ class Cluster:
     async def _run_gateway(self, host: GatewayHost, process: SimulatedProcess) -> None:
         world = make_world(f"{self._seed} {process.name}", clock=host.clock)
         database = SimulatedDatabase(self._server, dice=world.dice, client=process.name, limits=GATEWAY_LIMITS)
+        # The services behind the gateway, such as joins and renewals, have their own database connections.
         services_database = SimulatedDatabase(self._server, dice=world.dice, client=process.name, limits=SERVER_LIMITS)
         services = FaultableServices(
             self._registrar.services(services_database, world=world), away=lambda: self._registrar.away
@@ -146,7 +147,7 @@ class Cluster:
         await gateway.start()
         host.gateway = gateway
         self._network.listening[host.name] = ListeningGateway(process, server)
-        await host.stopping.wait()
+        await host.stopping.wait()  # `stop_gateway` asks for a graceful stop
         server.announce_close()
         await gateway.stop()
         await server.close()
@@ -158,6 +159,7 @@ class Cluster:
         """Stop a gateway as SIGTERM does, and wait for its end."""
         host.stopping.set()
         process = host.process
+        # A fault may kill and restart the gateway meanwhile. Do not wait for the new process then.
         while process is not None and process.alive and host.process is process:  # noqa: ASYNC110 - another process's end
             await asyncio.sleep(0.1)
 
@@ -183,7 +185,7 @@ class Cluster:
     async def _run_worker(self, host: WorkerHost, process: SimulatedProcess) -> None:
         world = make_world(f"{self._seed} {process.name}", clock=host.clock)
         database = SimulatedDatabase(self._server, dice=world.dice, client=process.name, limits=SERVER_LIMITS)
-        signing = await self._signing(world)
+        signing = await self._wait_for_worker_key(world)
         context = None
         if self.trust_domain is not None:
             context = ServiceContext(
@@ -202,7 +204,7 @@ class Cluster:
         worker.start()
         await asyncio.Event().wait()  # until the process is killed
 
-    async def _signing(self, world: World) -> Signing | None:
+    async def _wait_for_worker_key(self, world: World) -> Signing | None:
         """Read the worker key. That fails while the clock is wrong, so retry after systemd's restart delay."""
         while True:
             try:

@@ -58,6 +58,7 @@ class SimulationContext:
     violations: Violations
     transactions: TransactionRules
     frames: FrameRules
+    """Checks the messages between nodes and gateways. Its `met` holds the coverage counters of the whole run."""
     rollouts: RolloutRules
     operator: Database
     """The simulated operator's connections to the database."""
@@ -136,13 +137,13 @@ class SimulationContext:
 
         With `why`, do so only if that is the reason for the loss.
         """
-        reason = self._why_identity_lost(node)
-        while reason and why in ("", reason):
+        while reason := self._why_identity_lost(node):
+            if why and reason != why:
+                return
             try:
                 token = await self.registrar.new_token(self.operator, node.node_id)
             except BetterComputeError:
-                await asyncio.sleep(5)
-                reason = self._why_identity_lost(node)
+                await asyncio.sleep(5)  # a fault may have taken the database down
             else:
                 self.log(f"{node.node_id} joins again: its certificate {reason}")
                 node.rejoin(token)
@@ -161,18 +162,20 @@ class SimulationContext:
         if node_row["revoked_at"] is not None:
             return "was revoked"
         # A quarantine is expected only after a disk was copied. Any other is a bug, so do not repair it.
-        copied = node.node_id in self.frames.copied
-        if copied and node_row["quarantined_at"] is not None:
+        was_cloned = node.node_id in self.frames.copied
+        if was_cloned and node_row["quarantined_at"] is not None:
             return "was quarantined because of its clone"
         certificate = self.ledger.row("node_certs", node.serial)
-        if certificate is None:  # the restored database does not know it, and so does not accept it for a renewal
-            return "has expired" if self.certificate_ends.get(node.serial, FOR_EVER) <= self.server.now_ms() else ""
+        if certificate is None:
+            # A restore has lost the certificate's row. The node cannot renew it, and so needs a token once it expires.
+            expires_ms = self.certificate_ends.get(node.serial, FOR_EVER)
+            return "has expired" if expires_ms <= self.server.now_ms() else ""
         if certificate["revoked_at"] is not None:
             return "was revoked"
         if certificate["not_after"] <= self.server.now_ms():
             return "has expired"
         # A clone that renews supersedes the original's certificate. Without a clone that is a bug, so do not repair it.
-        return "was superseded by that of its copy" if copied and certificate["superseded_at"] is not None else ""
+        return "was superseded by that of its copy" if was_cloned and certificate["superseded_at"] is not None else ""
 
     def database_restored(self) -> None:
         """Reload the ledger after a restore, so that the checks use the restored rows."""

@@ -42,30 +42,31 @@ async def settle(context: SimulationContext, *, after: str) -> float | None:
 def unsettled(context: SimulationContext) -> list[tuple[str, str]]:
     """Return what has not settled yet: a rule and a message for each item."""
     return [
-        *_nodes(context),
-        *_commands(context),
-        *_events(context),
-        *_sessions(context),
+        *_unsettled_nodes(context),
+        *_unsettled_commands(context),
+        *_unstored_events(context),
+        *_sessions_without_row(context),
         *context.rollouts.unsettled(),
-        *_instances(context),
+        *_unsettled_instances(context),
         *context.bookings.unsettled(),
         *address_work.unsettled(context),
     ]
 
 
-def _instances(context: SimulationContext) -> Iterator[tuple[str, str]]:
-    if context.pools.hosts:
+def _unsettled_instances(context: SimulationContext) -> Iterator[tuple[str, str]]:
+    if context.pools.hosts:  # a scenario with storage pools has its own rules for instances
         return context.pools.unsettled(context.server)
-    # `called_for` returns the instances about which an event has alerted an operator.
-    return context.instances.unsettled(called_for(context.server) if context.scenario.work.live_moves else ())
+    # After a forgotten live migration, an instance may stay unsettled if an event has alerted an operator to it.
+    alerted_instance_ids = called_for(context.server) if context.scenario.work.live_moves else ()
+    return context.instances.unsettled(alerted_instance_ids)
 
 
-def _nodes(context: SimulationContext) -> Iterator[tuple[str, str]]:
+def _unsettled_nodes(context: SimulationContext) -> Iterator[tuple[str, str]]:
     for node in context.nodes:
-        row = context.ledger.row("node_sessions", node.node_id)
+        session_row = context.ledger.row("node_sessions", node.node_id)
         node_row = context.ledger.row("nodes", node.node_id)
-        if not node.live or row is None or row["gateway_id"] is None:
-            yield "every reachable node is connected", f"{node.node_id} is not ({row}; {node.why})"
+        if not node.live or session_row is None or session_row["gateway_id"] is None:
+            yield "every reachable node is connected", f"{node.node_id} is not ({session_row}; {node.why})"
         elif node_row is None or node_row["state"] != "connected":
             yield "every reachable node is connected", f"{node.node_id} has a session, and its state is {node_row}"
         elif node_row["applied_generation"] < node_row["spec_generation"]:
@@ -74,20 +75,19 @@ def _nodes(context: SimulationContext) -> Iterator[tuple[str, str]]:
             yield "everything is acked", f"{node.node_id} waits for acks: {node.owed}"
 
 
-def _commands(context: SimulationContext) -> Iterator[tuple[str, str]]:
+def _unsettled_commands(context: SimulationContext) -> Iterator[tuple[str, str]]:
     for (command_id,), row in sorted(context.ledger.rows["commands"].items()):
         if row["state"] < TERMINAL_FROM:  # the final states have the highest numbers
             yield "every command ends", f"{command_id}: {row}"
         elif row["reason"] != ABANDONED_REASON:
-            # The outcome that the node has reported, if the stored one differs.
-            outcome = context.frames.lost_end(command_id, row["node_id"], state=row["state"])
-            if outcome is not None:
-                yield "every reported outcome is stored", f"{command_id}: {outcome}, the row says {row}"
+            unstored_outcome = context.frames.lost_end(command_id, row["node_id"], state=row["state"])
+            if unstored_outcome is not None:
+                yield "every reported outcome is stored", f"{command_id}: {unstored_outcome}, the row says {row}"
 
 
-def _events(context: SimulationContext) -> Iterator[tuple[str, str]]:
+def _unstored_events(context: SimulationContext) -> Iterator[tuple[str, str]]:
     """Yield the journaled events that are not stored. A journal rollback renumbers events, so also match by id."""
-    # By node id and journal id. The numbers within a recorded gap count as stored.
+    # By node id and journal id. A gap is a range of events that the node can no longer send. It counts as stored.
     stored_seqs: dict[tuple[str, str], set[int]] = {}
     stored_ids: set[tuple[str, str]] = set()
     for (node_id, journal_id, seq), row in context.ledger.rows["node_events"].items():
@@ -104,7 +104,7 @@ def _events(context: SimulationContext) -> Iterator[tuple[str, str]]:
             yield "every journaled event is stored", f"{node.node_id} {journal_id}: {missing} of {last_seq}"
 
 
-def _sessions(context: SimulationContext) -> Iterator[tuple[str, str]]:
+def _sessions_without_row(context: SimulationContext) -> Iterator[tuple[str, str]]:
     for host in context.gateways:
         # An incarnation is a gateway's state under one lease. Its registry holds the open sessions.
         incarnation = None if host.gateway is None else host.gateway.incarnation

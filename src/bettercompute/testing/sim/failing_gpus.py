@@ -26,11 +26,17 @@ __all__ = ["WitnessedGpus", "check_delivered", "fail_for_ever"]
 
 _FATAL_XID: Final = 79
 _HARMLESS_XID: Final = 13
-# A fault is drawn from these, so the repeated ones are four times as likely. "xid" stands for `_FATAL_XID`.
-_FAULTS: Final = (*[gpu_faults.FABRIC_DOWN, gpu_faults.NVML_FAILED] * 4, gpu_faults.GONE, gpu_faults.UNCORRECTED, "xid")
+_FATAL_XID_FAULT: Final = "xid"
+# A fault is drawn from these, so the repeated ones are four times as likely.
+_FAULTS: Final = (
+    *[gpu_faults.FABRIC_DOWN, gpu_faults.NVML_FAILED] * 4,
+    gpu_faults.GONE,
+    gpu_faults.UNCORRECTED,
+    _FATAL_XID_FAULT,
+)
 _TICK_MS: Final = 10
 # A node learns the control plane's time over the network, so each moment that it states may be off by this much.
-_EDGE_MS: Final = 250
+_CLOCK_ERROR_MS: Final = 250
 
 
 class WitnessedGpus(MemoryGpus):
@@ -47,10 +53,10 @@ class WitnessedGpus(MemoryGpus):
         """For each GPU, its changes of health: the time in ms, and whether it was usable from then on."""
         self.down_ms: defaultdict[str, list[tuple[int, int]]] = defaultdict(list)
         """For each slice, the periods of downtime that reboots have caused."""
-        self._open: set[str] = set()
+        self._open_slices: set[str] = set()
         self._now_ms = now_ms
         # For each GPU, the faults seen so far that stay until an admin clears them.
-        self._lasting: defaultdict[str, set[str]] = defaultdict(set)
+        self._lasting_faults: defaultdict[str, set[str]] = defaultdict(set)
         self._alive_ms = 0
 
     def is_usable(self, slice_name: str, device_id: str, at_ms: int) -> bool:
@@ -61,7 +67,7 @@ class WitnessedGpus(MemoryGpus):
     def reboot(self) -> None:
         """Reboot, and count the time since bcd's last sign of life as downtime."""
         super().reboot()
-        for name in self._open:
+        for name in self._open_slices:
             self.down_ms[name].append((self._alive_ms, self._now_ms()))
 
     async def write(self, name: str, document: bytes) -> None:
@@ -74,27 +80,29 @@ class WitnessedGpus(MemoryGpus):
         """Record the readings that bcd gets."""
         readings = await super().examine(addresses)
         for address, reading in readings.items():
-            self._note(address, reading.fault)
+            self._record_health(address, reading.fault)
         return readings
 
     async def xids(self) -> Sequence[Xid]:
         """Record the fatal Xid errors."""
         found = await super().xids()
         for xid in (xid for xid in found if xid.number == _FATAL_XID):
-            self._note(xid.address, gpu_faults.XID)
+            self._record_health(xid.address, gpu_faults.XID)
         return found
 
     async def open_slice(self, name: str, limits: messages.ResourceLimits, files: Sequence[str] = ()) -> None:
         """Note the handover."""
         await super().open_slice(name, limits, files)
-        self._open.add(name)
+        self._open_slices.add(name)
         if name not in self.opened_ms:
             self.opened_ms[name] = self._now_ms()
-            self.given_faulty += [gpu for gpu in self.given(name) if self._lasting[gpu] or not self._is_usable_now(gpu)]
+            self.given_faulty += [
+                gpu for gpu in self.given(name) if self._lasting_faults[gpu] or not self._is_usable_now(gpu)
+            ]
 
     async def close_slice(self, name: str) -> None:
         """Close the slice, so that a later reboot does not count as downtime of its ended booking."""
-        self._open.discard(name)
+        self._open_slices.discard(name)
         await super().close_slice(name)
 
     def given(self, slice_name: str) -> list[str]:
@@ -105,11 +113,12 @@ class WitnessedGpus(MemoryGpus):
         _since_ms, usable = self.changes[device_id][-1]
         return usable
 
-    def _note(self, address: str, fault: str) -> None:
+    def _record_health(self, address: str, fault: str) -> None:
+        """Record what bcd has read from a GPU. An empty `fault` means none. The PCI address is also the device id."""
         if fault in gpu_faults.LASTING:
-            self._lasting[address].add(fault)
-        # A GPU counts as usable if it has no fault, or only uncorrected memory errors.
-        usable = {fault, *self._lasting[address]} <= {"", gpu_faults.UNCORRECTED}
+            self._lasting_faults[address].add(fault)
+        faults = {fault, *self._lasting_faults[address]} - {""}
+        usable = faults <= {gpu_faults.UNCORRECTED}  # a GPU with only uncorrected memory errors counts as usable
         if usable != self._is_usable_now(address):
             self.changes[address].append((self._now_ms(), usable))
 
@@ -125,9 +134,11 @@ async def fail_for_ever(context: SimulationContext) -> None:
         address, fault = rng.choice(gpus.devices).device_id, rng.choice(_FAULTS)
         # `met` counts how often each rare situation has occurred in the run.
         context.frames.met["gpu-fault"] += 1
-        gpus.log_xid(address, _FATAL_XID if fault == "xid" else _HARMLESS_XID)
-        if fault != "xid":
-            gpus.faults[address] = fault
+        if fault == _FATAL_XID_FAULT:
+            gpus.log_xid(address, _FATAL_XID)
+        else:
+            gpus.log_xid(address, _HARMLESS_XID)
+            gpus.faults[address] = fault  # the driver reports it for a few seconds
             asyncio.get_running_loop().call_later(rng.uniform(2, 15), gpus.faults.pop, address, "")
 
 
@@ -142,7 +153,7 @@ async def check_delivered(context: SimulationContext) -> None:
         for gpu in handed_over:
             moments = range(gpus.opened_ms[slice_name], row["ends_at"], _TICK_MS)
             counted_ms += _TICK_MS * sum(gpus.is_usable(slice_name, gpu, at_ms) for at_ms in moments)
-            # The handover, and each change of health during the booking, may be dated `_EDGE_MS` wrong.
+            # The handover, and each change of health during the booking, may be dated `_CLOCK_ERROR_MS` wrong.
             transitions += 1 + sum(moments.start <= at_ms < moments.stop for at_ms, _ in gpus.changes[gpu])
         for gpu in gpus.given_faulty:
             context.violations.add("no new customer gets a GPU with a fault", f"{row['node_id']} has given {gpu}")
@@ -150,5 +161,5 @@ async def check_delivered(context: SimulationContext) -> None:
     booked_ms = sum(day.sums.booked_ms for day in days)
     delivered_ms = sum(day.sums.delivered_ms for day in days)
     context.frames.met["gpu-seconds-undelivered"] += (booked_ms - delivered_ms) // 1000
-    if abs(delivered_ms - counted_ms) > transitions * _EDGE_MS:
+    if abs(delivered_ms - counted_ms) > transitions * _CLOCK_ERROR_MS:
         context.violations.add("delivered is what customers had", f"the usage has {delivered_ms} ms, not {counted_ms}")

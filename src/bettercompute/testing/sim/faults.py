@@ -25,8 +25,10 @@ from bettercompute.testing.sim.context import OPERATOR, SimulationContext
 from bettercompute.testing.sim.network import Direction
 
 Fault = Callable[[SimulationContext, float], Awaitable[None]]
-# A partition blocks one direction or both. These are values of `Direction.up`, which means towards the gateway.
-_PARTITIONS = ((True,), (False,), (True, False))
+# The values of `Direction.up`.
+_TO_GATEWAY, _TO_NODE = True, False
+# A partition blocks one direction or both.
+_PARTITIONS = ((_TO_GATEWAY,), (_TO_NODE,), (_TO_GATEWAY, _TO_NODE))
 
 
 async def gateway_crash(context: SimulationContext, for_s: float) -> None:
@@ -52,7 +54,7 @@ async def gateway_restart(context: SimulationContext, for_s: float) -> None:
             await context.cluster.stop_gateway(host)
     except TimeoutError:
         context.log(f"{host.name} does not stop within 60 s")
-        if host.process is process:
+        if host.process is process:  # otherwise another fault has killed it meanwhile
             context.cluster.kill_gateway(host)
     await asyncio.sleep(for_s)
     if not host.up:
@@ -150,7 +152,7 @@ async def network_slow(context: SimulationContext, for_s: float) -> None:
 
 
 def _choose_gateway(context: SimulationContext) -> GatewayHost | None:
-    """Choose a gateway, and return it if its process runs."""
+    """Choose a random gateway. None: the chosen one is already down or paused, so the fault is skipped."""
     host = context.rng.choice(context.gateways)
     return host if host.up and host.process is not None and not host.process.paused else None
 

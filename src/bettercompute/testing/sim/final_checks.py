@@ -86,37 +86,47 @@ async def _check_idle(context: SimulationContext) -> None:
     A node may reconnect once if it renewed its certificate, and once for each end counted in `ends_with_a_reason`.
     A node never moves its clock back, so after a step of the database's clock it renews early, and may do so twice.
     """
-    before = {node.node_id: context.ledger.row("node_sessions", node.node_id) for node in context.nodes}
+    sessions_before = {node.node_id: context.ledger.row("node_sessions", node.node_id) for node in context.nodes}
     ends_before = context.frames.ends_with_a_reason.copy()
-    serials = {node_id: set[str]() for node_id in before}
-    for _ in range(round(QUIET_S / POLL_INTERVAL_S)):
-        await asyncio.sleep(POLL_INTERVAL_S)
-        for node_id, seen in serials.items():
-            if (row := context.ledger.row("node_sessions", node_id)) is not None:
-                seen.add(row["cert_serial"])
+    serials = await _watch_certificates(context, for_s=QUIET_S)
     renewals_max = 2 if context.faults["database-clock-step"] else 1
-    for node_id, old in before.items():
+    for node_id, old in sessions_before.items():
         new = context.ledger.row("node_sessions", node_id)
         assert old is not None, "everything has settled"
         explained_ends = context.frames.ends_with_a_reason[node_id] - ends_before[node_id]
         renewals = len(serials[node_id] - {old["cert_serial"]})
         allowed_reconnects = explained_ends + min(renewals, renewals_max)
+        # Each reconnect raises the session's epoch.
         if new is None or new["session_epoch"] - old["session_epoch"] > allowed_reconnects:
             context.violations.add("no session ends without a reason", f"{node_id}: {old} -> {new}")
+
+
+async def _watch_certificates(context: SimulationContext, *, for_s: float) -> dict[str, set[str]]:
+    """Wait, and return the serials of the certificates that each node's sessions have used meanwhile."""
+    serials = {node.node_id: set[str]() for node in context.nodes}
+    for _ in range(round(for_s / POLL_INTERVAL_S)):
+        await asyncio.sleep(POLL_INTERVAL_S)
+        for node_id, seen in serials.items():
+            if (row := context.ledger.row("node_sessions", node_id)) is not None:
+                seen.add(row["cert_serial"])
+    return serials
 
 
 async def _check_work(context: SimulationContext) -> None:
     """Give every node commands, a cancel, a spec and an event, and check that all of it is done."""
     sent = _SentCommands()
     for node in context.nodes:
-        for _ in range(BURST if node is context.nodes[0] else 1):
+        command_count = BURST if node is context.nodes[0] else 1
+        for _ in range(command_count):
             command_id = await work.enqueue(context, node.node_id, kind=KIND_TO_COMPLETE, within_ms=DEADLINE_MS)
             sent.must_succeed.append(command_id)
         command_id = await work.enqueue(context, node.node_id, kind=KIND_TO_CANCEL, within_ms=DEADLINE_MS)
         sent.to_cancel[command_id] = False
         await work.set_spec(context, node_id=node.node_id)
         node.record_event("{}")
-    pending = await _until(context, lambda: _unfinished_work(context, sent), within_s=DONE_WITHIN_S, sent=sent)
+    pending = await _wait_until_none_pending(
+        context, lambda: _unfinished_work(context, sent), within_s=DONE_WITHIN_S, sent=sent
+    )
     for rule, text in pending:
         context.violations.add(rule, f"{text}, {DONE_WITHIN_S:g} s after the request, with no faults")
 
@@ -135,7 +145,7 @@ def _unfinished_work(context: SimulationContext, sent: _SentCommands) -> list[tu
     return [*missing, *convergence.unsettled(context)]
 
 
-async def _until(
+async def _wait_until_none_pending(
     context: SimulationContext,
     pending: Callable[[], list[tuple[str, str]]],
     *,
@@ -171,7 +181,8 @@ async def _check_disconnects(context: SimulationContext) -> None:
     The node is revoked, not its certificate, because a restored database may not know the certificate.
     """
     locked, revoked = context.nodes[0], context.nodes[-1]
-    silent = context.nodes[1].process if len(context.nodes) > 2 else None
+    # A small fleet has no third node to pause, and in a fleet of one the node is only revoked.
+    process_to_pause = context.nodes[1].process if len(context.nodes) > 2 else None
     context.log(f"{locked.node_id} is locked and {revoked.node_id} revoked, for the final checks")
     rule_by_node = {revoked.node_id: "a revocation ends the session"}
     await operator_faults.revoke(context, revoked)
@@ -179,12 +190,12 @@ async def _check_disconnects(context: SimulationContext) -> None:
         rule_by_node[locked.node_id] = "a lock ends the session"
         await operator_faults.lock(context, locked, ttl_ms=None)
     await _expect_disconnects(context, rule_by_node, within_s=GONE_WITHIN_S)
-    if silent is not None and not context.violations.found:
-        _pause(context, silent)
+    if process_to_pause is not None and not context.violations.found:
+        _pause(context, process_to_pause)
         await _expect_disconnects(
             context, {context.nodes[1].node_id: "a silent session ends"}, within_s=SILENT_WITHIN_S
         )
-        silent.resume()
+        process_to_pause.resume()
         context.network.refresh()
     await operator_faults.unlock_all(context)
     await context.restore_identity(revoked)
@@ -204,7 +215,9 @@ def _pause(context: SimulationContext, process: SimulatedProcess) -> None:
 
 async def _expect_disconnects(context: SimulationContext, rule_by_node: dict[str, str], *, within_s: float) -> None:
     """Check that these nodes lose their sessions in time. Report a node's rule as violated if not."""
-    for rule, text in await _until(context, lambda: _still_connected(context, rule_by_node), within_s=within_s):
+    for rule, text in await _wait_until_none_pending(
+        context, lambda: _still_connected(context, rule_by_node), within_s=within_s
+    ):
         context.violations.add(rule, f"{text}, {within_s:g} s after the request")
 
 
@@ -248,12 +261,12 @@ async def _expect_no_sessions(context: SimulationContext, gateway_id: str, *, ru
         connected = [node for node in context.nodes if _is_connected_to(context, node.node_id, gateway_id)]
         return [(rule, f"{node.node_id} has a session at {gateway_id} ({node.why})") for node in connected]
 
-    for violated_rule, text in await _until(context, pending, within_s=within_s):
+    for violated_rule, text in await _wait_until_none_pending(context, pending, within_s=within_s):
         context.violations.add(violated_rule, f"{text}, {within_s:g} s after the request")
 
 
 def _busiest_gateway(context: SimulationContext) -> GatewayHost:
-    return max(context.gateways, key=lambda host: _sessions_of(context, _gateway_id(host)))
+    return max(context.gateways, key=lambda host: _session_count(context, _gateway_id(host)))
 
 
 def _gateway_id(host: GatewayHost) -> str:
@@ -265,5 +278,5 @@ def _is_connected_to(context: SimulationContext, node_id: str, gateway_id: str) 
     return row is not None and row["gateway_id"] == gateway_id
 
 
-def _sessions_of(context: SimulationContext, gateway_id: str) -> int:
+def _session_count(context: SimulationContext, gateway_id: str) -> int:
     return sum(_is_connected_to(context, node.node_id, gateway_id) for node in context.nodes)

@@ -121,25 +121,14 @@ class Registrar:
     async def new_token(self, queries: Queries, node_id: str, *, lifetime_ms: int = 86_400_000) -> str:
         """Create a join token for a node that must join again, and return its text."""
         # The node may be locked, or its clone connected. Then only an administrator's join token can replace it.
-        # Create a new administrator each time: after the database's clock steps back, an existing administrator would
-        # seem to have been created after the join token.
-        self._admins_created += 1
-        name = f"operator-{self._admins_created}"
-        await api_tokens.create(
-            queries,
-            token_id=name,
-            name=name,
-            sha256=self._admins_created.to_bytes(32),
-            role="admin",
-            created_by="simulator",
-        )
+        admin_name = await self._create_admin(queries)
         secret = self._world.ids.random_bytes(join_token.SECRET_BYTES)
         token = NewToken(
             token_id=self._world.ids.uuid7(),
             secret_sha256=bytes.fromhex(join_token.secret_sha256(secret)),
             site=SITE,
             role="node",
-            created_by=name,
+            created_by=admin_name,
             lifetime_ms=lifetime_ms,
             node_id=node_id,
         )
@@ -153,6 +142,24 @@ class Registrar:
             join_encryption_key=self._keys.join_encryption.public_key(),
         )
         return join_token.format_token(token_contents)
+
+    async def _create_admin(self, queries: Queries) -> str:
+        """Create an administrator's API token, and return its name.
+
+        Each join token needs a new one: after the database's clock steps back, an existing administrator would seem to
+        have been created after the join token.
+        """
+        self._admins_created += 1
+        name = f"operator-{self._admins_created}"
+        await api_tokens.create(
+            queries,
+            token_id=name,
+            name=name,
+            sha256=self._admins_created.to_bytes(32),  # nobody logs in with it, so any unique hash will do
+            role="admin",
+            created_by="simulator",
+        )
+        return name
 
     def knows_token(self, node_id: str) -> bool:
         """Return whether the database has the node's newest token. A restore may have lost it."""
@@ -190,14 +197,14 @@ class Registrar:
         joined = [self._issue(node_id, public_key=None, life_ms=DAYS_365_MS) for node_id in node_ids]
         ids = [node.node_id for node in joined]
         serials = [node.serial for node in joined]
-        query = self._server.write
-        query(
+        write = self._server.write
+        write(
             "INSERT INTO nodes (node_id, site, role, attestor)"
             " SELECT id, 'default', 'node', 'join-token' FROM unnest($1::text[]) AS id",
             ids,
         )
-        query("INSERT INTO node_sessions (node_id) SELECT unnest($1::text[])", ids)
-        query(
+        write("INSERT INTO node_sessions (node_id) SELECT unnest($1::text[])", ids)
+        write(
             "INSERT INTO node_certs (serial, node_id, identity_generation, csr_sha256, chain, not_before, not_after)"
             " SELECT serial, id, 1, sha256(serial::bytea), '', compute_now() - interval '1 hour',"
             " compute_now() + $3 * interval '1 millisecond' FROM unnest($1::text[], $2::text[]) AS u (id, serial)",
@@ -228,22 +235,23 @@ class Registrar:
         return certificate.public_bytes(Encoding.DER)
 
     def _record(self, joined: Joined, *, generation: int, life_ms: int, role: str) -> None:
-        query = self._server.write
-        if generation == 1:
-            query(
+        write = self._server.write
+        is_new_node = generation == 1
+        if is_new_node:
+            write(
                 "INSERT INTO nodes (node_id, site, role, attestor) VALUES ($1, 'default', $2, 'join-token')",
                 joined.node_id,
                 role,
             )
-            query("INSERT INTO node_sessions (node_id) VALUES ($1)", joined.node_id)
+            write("INSERT INTO node_sessions (node_id) VALUES ($1)", joined.node_id)
         else:
-            query(
+            write(
                 "UPDATE nodes SET identity_generation = $2, revoked_at = NULL, revoked_by = NULL,"
                 " revoked_reason = NULL, standing_changed_at = compute_now() WHERE node_id = $1",
                 joined.node_id,
                 generation,
             )
-        query(
+        write(
             "INSERT INTO node_certs (serial, node_id, identity_generation, csr_sha256, chain, not_before, not_after)"
             " VALUES ($1, $2, $3, sha256($1::text::bytea), $5, compute_now() - interval '1 hour',"
             " compute_now() + $4 * interval '1 millisecond')",

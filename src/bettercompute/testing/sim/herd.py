@@ -130,6 +130,14 @@ class _Fleet:
             daemon.endings.clear()
         self.sampling = asyncio.create_task(self._sample_for_ever())
 
+    async def shut_down(self) -> None:
+        """Stop the sampling, take the database down, and end all simulated processes."""
+        assert self.sampling is not None
+        self.sampling.cancel()
+        self.server.state.down = True
+        tasks = [task for process in self.cluster.processes for task in process.finish()]
+        await asyncio.gather(*tasks, return_exceptions=True)
+
     async def _sample_for_ever(self) -> None:
         while True:
             self.samples.append(_sample(self))
@@ -156,11 +164,7 @@ async def _run(herd: Herd, *, dsn: str, folder: Path) -> HerdOutcome:
             all_connected_s = await _until_connected(fleet)
             bugs = tuple(violation.text for violation in violations.found)
             outcome = _outcome(fleet, all_connected_s, bugs=bugs, real_s=time.perf_counter() - began)
-            assert fleet.sampling is not None
-            fleet.sampling.cancel()
-            fleet.server.state.down = True
-            tasks = [task for process in fleet.cluster.processes for task in process.finish()]
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await fleet.shut_down()
     finally:
         fleet.server.close()
     return outcome
@@ -206,14 +210,14 @@ def _make_fleet(herd: Herd, *, dsn: str, folder: Path) -> _Fleet:
 
 async def _power_on(fleet: _Fleet) -> None:
     """All nodes start within half a second, with running gateways."""
-    await _gateways_ready(fleet)
+    await _wait_for_gateways(fleet)
     fleet.begin()
     await _start_all(fleet, over_s=POWER_ON_SPREAD_S)
 
 
 async def _gateway_loss(fleet: _Fleet) -> None:
     """One gateway is killed, and started again after 10 s."""
-    await _connected_fleet(fleet)
+    await _connect_fleet_calmly(fleet)
     host = next(iter(fleet.cluster.gateways.values()))
     fleet.begin()
     fleet.cluster.kill_gateway(host)
@@ -223,7 +227,7 @@ async def _gateway_loss(fleet: _Fleet) -> None:
 
 async def _all_restart(fleet: _Fleet) -> None:
     """All gateways are killed at once, and started again after 5 s."""
-    await _connected_fleet(fleet)
+    await _connect_fleet_calmly(fleet)
     fleet.begin()
     for host in fleet.cluster.gateways.values():
         fleet.cluster.kill_gateway(host)
@@ -234,7 +238,7 @@ async def _all_restart(fleet: _Fleet) -> None:
 
 async def _rolling_restart(fleet: _Fleet) -> None:
     """The gateways are restarted one after another."""
-    await _connected_fleet(fleet)
+    await _connect_fleet_calmly(fleet)
     fleet.begin()
     for host in fleet.cluster.gateways.values():
         await fleet.cluster.stop_gateway(host)
@@ -244,7 +248,7 @@ async def _rolling_restart(fleet: _Fleet) -> None:
 
 async def _database_outage(fleet: _Fleet) -> None:
     """The database is down for 60 s: all leases expire, and all sessions end."""
-    await _connected_fleet(fleet)
+    await _connect_fleet_calmly(fleet)
     fleet.server.state.down = True
     fleet.server.restart()
     await asyncio.sleep(60)
@@ -261,7 +265,7 @@ STORIES: Mapping[str, Callable[[_Fleet], Awaitable[None]]] = {
 }
 
 
-async def _gateways_ready(fleet: _Fleet) -> None:
+async def _wait_for_gateways(fleet: _Fleet) -> None:
     def ready() -> bool:
         return all(host.gateway is not None and host.gateway.ready for host in fleet.cluster.gateways.values())
 
@@ -277,8 +281,9 @@ async def _start_all(fleet: _Fleet, *, over_s: float) -> None:
         await asyncio.sleep(over_s / len(fleet.nodes))
 
 
-async def _connected_fleet(fleet: _Fleet) -> None:
-    await _gateways_ready(fleet)
+async def _connect_fleet_calmly(fleet: _Fleet) -> None:
+    await _wait_for_gateways(fleet)
+    # Start the nodes a little more slowly than the gateways admit them, so that this set-up is no herd itself.
     await _start_all(fleet, over_s=1.1 * fleet.herd.least_s)
     while fleet.connected() < len(fleet.nodes):  # noqa: ASYNC110 - as above
         await asyncio.sleep(SAMPLE_S)
@@ -328,11 +333,11 @@ def _outcome(fleet: _Fleet, all_connected_s: float | None, *, bugs: tuple[str, .
     attempts, refusals = [], []
     for daemon in fleet.daemons:
         failed_attempts = [ending for ending in daemon.endings if not ending.welcomed]
-        attempts.append(len(failed_attempts) + 1)
+        attempts.append(len(failed_attempts) + 1)  # and the one that succeeded
         refusals.append(sum(ending.status is not None for ending in failed_attempts))
         for ending in failed_attempts:
             reasons[ending.reason] = reasons.get(ending.reason, 0) + 1
-    last = fleet.samples[-1]
+    last_sample = fleet.samples[-1]
     return HerdOutcome(
         herd=fleet.herd,
         all_connected_s=all_connected_s,
@@ -341,7 +346,7 @@ def _outcome(fleet: _Fleet, all_connected_s: float | None, *, bugs: tuple[str, .
         refusals_max=max(refusals),
         reasons=dict(sorted(reasons.items())),
         pending_hellos_max=max(sample.pending_hellos for sample in fleet.samples),
-        statements_per_s=last.statements / max(last.at_s, SAMPLE_S),
+        statements_per_s=last_sample.statements / max(last_sample.at_s, SAMPLE_S),
         statements_per_s_max=_peak_statement_rate(fleet.samples),
         dropped=fleet.herd.nodes - min(sample.connected for sample in fleet.samples),
         samples=tuple(fleet.samples),

@@ -25,6 +25,7 @@ IMAGE = NewImage(name="sim", url="https://images.invalid/sim", sha256=bytes(32),
 _MEMORY_GIB = (1, 2, 4, 16, 24)
 _VERBS = ("start", "stop", "stop", "restart", "rebuild", "resize", "delete", "delete")
 _CREATE_SHARE = 0.4
+_GUEST_FAILURE_SHARE = 0.75  # the other failures hit a host's runtime
 _FIRST_GUESTS = 3
 
 
@@ -45,7 +46,8 @@ async def change_for_ever(context: SimulationContext) -> None:
 
 
 async def _send_requests(context: SimulationContext) -> None:
-    rng, caller = context.rng, lifecycle.Asker(context=context.services, name=OPERATOR)
+    rng = context.rng
+    caller = lifecycle.Asker(context=context.services, name=OPERATOR)
     for number in itertools.count(1):
         # Live migrations need running guests that fit on another host, so begin with a few small ones.
         needs_first_guests = context.scenario.work.live_moves and len(context.ledger.rows["instances"]) < _FIRST_GUESTS
@@ -53,10 +55,10 @@ async def _send_requests(context: SimulationContext) -> None:
         rows = sorted(context.ledger.rows["instances"].items())
         # A row with `part_of` is a migration's hidden second instance.
         instance_ids = [key for (key,), row in rows if row["state"] != "deleted" and not row["part_of"]]
-        size = Settings(memory_bytes=(1 if needs_first_guests else rng.choice(_MEMORY_GIB)) << 30)
-        verb = (
-            "create" if needs_first_guests or not instance_ids or rng.random() < _CREATE_SHARE else rng.choice(_VERBS)
-        )
+        memory_gib = 1 if needs_first_guests else rng.choice(_MEMORY_GIB)
+        size = Settings(memory_bytes=memory_gib << 30)
+        should_create = needs_first_guests or not instance_ids or rng.random() < _CREATE_SHARE
+        verb = "create" if should_create else rng.choice(_VERBS)
         subject = f"vm{number}" if verb == "create" else rng.choice(instance_ids)
         request = partial(_request, context, caller, verb=verb, subject=subject, size=size)
         await context.ask(f"instance-{verb}", subject, request)
@@ -71,6 +73,7 @@ async def _request(
     subject: str,
     size: Settings,
 ) -> None:
+    """Send one request. `subject` is the name of a new instance, or the id of an existing one."""
     if verb == "create":
         await creation.create(
             caller, transaction, name=subject, image=IMAGE.name, settings=size, placing=creation.Placing()
@@ -97,7 +100,7 @@ async def _inject_host_failures(context: SimulationContext) -> None:
     while True:
         await asyncio.sleep(rng.expovariate(1 / (5 * context.scenario.work.instance_every_s)))
         node_id, host = rng.choice(sorted(context.instances.hosts.items()))
-        if host.running() and rng.random() < 0.75:
+        if host.running() and rng.random() < _GUEST_FAILURE_SHARE:
             # `deaf` is the set of guests that ignore the power button.
             failure = rng.choice([host.crash, host.turn_off, host.deaf.add])
             failure(rng.choice(sorted(host.running())))

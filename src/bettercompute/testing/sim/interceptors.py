@@ -27,6 +27,7 @@ from bettercompute.transport.client import unary_on
 
 # A larger change in the server's clock offset is a step of the database's clock, not the latency of a Welcome.
 CLOCK_MOVED_MS = 1_000
+_NEVER_MS = -1  # before every time on the simulation's clock
 
 
 class FrameRules:
@@ -51,7 +52,7 @@ class FrameRules:
         """Nodes that check signatures. FakeDaemons do not."""
         self.met: Counter[str] = Counter()
         """How often each rare situation occurred. The counts show that the rules for it were exercised."""
-        self._running: dict[int, set[str]] = {}
+        self._running_at_hello: dict[int, set[str]] = {}
         """The commands that were running in the Hello of each stream."""
         self._streams_short_of_credit: set[int] = set()
         """Streams whose node may answer BUSY: a command that the control plane no longer tracks holds a credit."""
@@ -63,17 +64,16 @@ class FrameRules:
         """The process name and start time of each run of each command."""
         self._delivered_as_new: dict[str, bool] = {}
         """For each command: whether its latest delivery had `seen` unset, as if the node had never received it."""
-        self._restored_ms = -1
+        self._restored_ms = _NEVER_MS
         """When the database was last restored."""
-        self._forgotten: dict[str, int] = {}
+        self._forgotten_ms: dict[str, int] = {}
         """When each node was last forgotten."""
-        self._last_stale_stream = 0
-        """Streams up to this number are older than the last restore. Their frames may be about lost rows."""
+        self._last_stream_before_restore = 0
         self._dispatch_lost: set[str] = set()
         """Commands that were sent, and that a restored database records as unsent."""
-        self._journal_gone: dict[str, int] = {}
+        self._journal_lost_ms: dict[str, int] = {}
         """When each node's journal was last lost, damaged or replaced."""
-        self._epochs: dict[str, tuple[int, int]] = {}
+        self._last_welcomes: dict[str, tuple[int, int]] = {}
         """The epoch and time of each machine's last Welcome."""
         self._hello_epoch: dict[int, int] = {}
         """`last_epoch` from the Hello of each stream. It is out of date if the node refused its last Welcome."""
@@ -100,7 +100,7 @@ class FrameRules:
                 self._check_command(node_id, frame.command, stream=stream)
             case "drain":
                 self.ends_with_a_reason[node_id] += frame.drain.reason == trust_refresh.REASON
-            case "ack" if stream > self._last_stale_stream:
+            case "ack" if not self._predates_restore(stream):
                 self._check_ack(node_id, frame.ack)
 
     def sent(self, node_id: str, frame: messages.AgentFrame, *, stream: int, machine: str) -> None:
@@ -113,7 +113,7 @@ class FrameRules:
                 done = (*hello.done_ids, *(update.command_id for update in hello.done_results))
                 self._hello_epoch[stream] = hello.last_epoch
                 self._hello_ms[stream] = self._monotonic_ms()
-                self._running[stream] = set(hello.running_command_ids)
+                self._running_at_hello[stream] = set(hello.running_command_ids)
                 self._known_commands[stream] = {*hello.running_command_ids, *done}
             case "update":
                 self._check_update(node_id, frame.update, stream=stream)
@@ -145,18 +145,18 @@ class FrameRules:
 
     def journal_gone(self, node_id: str) -> None:
         """Record that a node has lost its journal."""
-        self._journal_gone[node_id] = self._monotonic_ms()
+        self._journal_lost_ms[node_id] = self._monotonic_ms()
         self.durability.memory_gone(node_id)
 
     def forgotten(self, node_id: str) -> None:
         """Record that a node was forgotten by the control plane."""
-        self._forgotten[node_id] = self._monotonic_ms()
+        self._forgotten_ms[node_id] = self._monotonic_ms()
         self.durability.memory_gone(node_id)
 
     def database_restored(self) -> None:
         """Record that the database was restored."""
         self._restored_ms = self._monotonic_ms()
-        self._last_stale_stream = self.streams
+        self._last_stream_before_restore = self.streams
         pending = {key for (key,), row in self._ledger.rows["commands"].items() if row["state"] == PENDING}
         self._dispatch_lost = pending & self._delivered_as_new.keys()
 
@@ -169,13 +169,17 @@ class FrameRules:
             return None
         return self.durability.lost_end(command_id, node_id, state=state, since_ms=self._rows_lost_ms(node_id))
 
+    def _predates_restore(self, stream: int) -> bool:
+        """Return whether a stream is older than the last restore, so that its frames may be about lost rows."""
+        return stream <= self._last_stream_before_restore
+
     def _rows_lost_ms(self, node_id: str) -> int:
         """Return when the database last lost what it knew of a node."""
-        return max(self._restored_ms, self._forgotten.get(node_id, -1))
+        return max(self._restored_ms, self._forgotten_ms.get(node_id, _NEVER_MS))
 
     def _lost_on_both_sides(self, node_id: str, *, since_ms: int) -> bool:
         """Return whether both the database and the node's journal have lost what happened at this time."""
-        return min(self._rows_lost_ms(node_id), self._journal_gone.get(node_id, -1)) >= since_ms
+        return self._rows_lost_ms(node_id) >= since_ms and self._journal_lost_ms.get(node_id, _NEVER_MS) >= since_ms
 
     def _copy_ran_it_first(self, node_id: str, runs: list[tuple[str, int]]) -> bool:
         """Return whether a clone ran the command first, and the other machine's previous Hello predates the cloning.
@@ -187,7 +191,8 @@ class FrameRules:
         # A process is named `machine#number`.
         first_machine, second_machine = first_process.rpartition("#")[0], second_process.rpartition("#")[0]
         previous_hello_ms, _ = self._answered_hellos_ms.get(second_machine, (0, 0))
-        return first_machine != second_machine and previous_hello_ms <= self.copied.get(node_id, -1) <= first_run_ms
+        cloned_ms = self.copied.get(node_id, _NEVER_MS)
+        return first_machine != second_machine and previous_hello_ms <= cloned_ms <= first_run_ms
 
     def has_begun(self, command_id: str) -> bool:
         """Return whether a node has started the effect of a command."""
@@ -198,7 +203,7 @@ class FrameRules:
         if not KINDS[kind].retry_safe:
             return False
         _, last_run_ms = self._runs[command_id][-1]
-        return self._journal_gone.get(node_id, -1) >= last_run_ms
+        return self._journal_lost_ms.get(node_id, _NEVER_MS) >= last_run_ms
 
     def began(self, node_id: str, command_id: str, kind: str, *, who: str) -> None:
         """Check the start of a command's effect on a node. `who` names the process."""
@@ -220,10 +225,10 @@ class FrameRules:
         For example, a disk copied between a Hello and its Welcome cannot be recognised as old, unless the database has
         stored a later report of the node.
         """
-        if not self._delivered_as_new.get(command_id):
+        if not self._delivered_as_new.get(command_id):  # the gateway has told the node that it may have run it
             return False
         _, previous_run_ms = runs[-2]
-        ran_from_copy_since = self.copied.get(node_id, -1) >= previous_run_ms
+        ran_from_copy_since = self.copied.get(node_id, _NEVER_MS) >= previous_run_ms
         return (
             ran_from_copy_since
             or self._lost_on_both_sides(node_id, since_ms=previous_run_ms)
@@ -233,9 +238,11 @@ class FrameRules:
     def _check_welcome(self, node_id: str, welcome: messages.Welcome, *, machine: str, stream: int) -> None:
         self._server_ahead_ms[stream] = welcome.server_time_ms - self._monotonic_ms()
         self._check_epoch_rises(node_id, welcome, machine=machine, stream=stream)
-        _, hello_before_ms = self._answered_hellos_ms.get(machine, (0, 0))
-        self._answered_hellos_ms[machine] = hello_before_ms, self._hello_ms.pop(stream, self._monotonic_ms())
-        for command_id in self._running.pop(stream, ()):
+        _, previous_hello_ms = self._answered_hellos_ms.get(machine, (0, 0))
+        this_hello_ms = self._hello_ms.pop(stream, self._monotonic_ms())
+        self._answered_hellos_ms[machine] = (previous_hello_ms, this_hello_ms)
+        # A running command holds a credit on the node, even if the control plane no longer counts it as running.
+        for command_id in self._running_at_hello.pop(stream, ()):
             row = self._ledger.row("commands", command_id)
             if row is None or row["state"] >= TERMINAL_FROM or command_id in self._dispatch_lost:
                 self._streams_short_of_credit.add(stream)
@@ -243,13 +250,13 @@ class FrameRules:
 
     def _check_epoch_rises(self, node_id: str, welcome: messages.Welcome, *, machine: str, stream: int) -> None:
         # Two machines with one identity may receive their Welcomes in the wrong order, so compare for each machine.
-        last_epoch, last_ms = self._epochs.get(machine, (0, 0))
+        last_epoch, last_ms = self._last_welcomes.get(machine, (0, 0))
         hello_epoch = self._hello_epoch.pop(stream, last_epoch)
         # An epoch may repeat if the node refused its last Welcome and the database has since lost that session.
         may_repeat = hello_epoch < last_epoch and self._rows_lost_ms(node_id) >= last_ms
         if welcome.epoch <= last_epoch and not may_repeat and not self._lost_on_both_sides(node_id, since_ms=last_ms):
             self._violations.add("epochs rise", f"{machine} was welcomed at {welcome.epoch} after {last_epoch}")
-        self._epochs[machine] = (welcome.epoch, self._monotonic_ms())
+        self._last_welcomes[machine] = (welcome.epoch, self._monotonic_ms())
 
     def _check_welcome_is_durable(self, node_id: str, welcome: messages.Welcome, *, stream: int) -> None:
         session = self._ledger.row("node_sessions", node_id)
@@ -257,16 +264,19 @@ class FrameRules:
             session = self._ledger.ended_sessions.get(node_id)
             if session:
                 # The node was forgotten while this Welcome was on the way, so the database has lost that too.
-                self._forgotten[node_id] = self._monotonic_ms()
-        if stream > self._last_stale_stream and (session is None or session["session_epoch"] < welcome.epoch):
+                self._forgotten_ms[node_id] = self._monotonic_ms()
+        is_committed = session is not None and session["session_epoch"] >= welcome.epoch
+        if not is_committed and not self._predates_restore(stream):
             text = f"{node_id} was welcomed at {welcome.epoch}, the row says {session}"
             self._violations.add("no welcome before it is durable", text)
 
     def _check_command(self, node_id: str, command: messages.Command, *, stream: int) -> None:
+        """Check that a stream delivers no command that its node already knows, and record the delivery."""
         command_id = messages.CommandBody.FromString(command.body).command_id
         self._delivered_as_new[command_id] = not command.seen
         known_commands = self._known_commands.setdefault(stream, set())
-        if stream <= self._last_stale_stream:
+        was_busy_on_other_stream = self._busy_streams.get(command_id) not in {None, stream}
+        if self._predates_restore(stream):
             # The frame may have been on its way during the restore, which has lost the record of its dispatch.
             row = self._ledger.row("commands", command_id)
             if row is not None and row["state"] == PENDING:
@@ -275,11 +285,7 @@ class FrameRules:
             # The restored database sends it again, and the node answers from its journal.
             self._dispatch_lost.discard(command_id)
             self.met["sent-again-after-lost-commits"] += command_id in known_commands
-        elif (
-            command_id in known_commands
-            and node_id in self.copied
-            and self._busy_streams.get(command_id, stream) != stream
-        ):
+        elif command_id in known_commands and node_id in self.copied and was_busy_on_other_stream:
             # One machine runs the command, but its clone refused it as BUSY, so the control plane sends it again.
             del self._busy_streams[command_id]
             self.met["sent-again-after-a-copy-was-busy"] += 1
@@ -308,16 +314,13 @@ class FrameRules:
         busy = update.reject_reason == messages.COMMAND_REJECT_REASON_BUSY
         if update.state == messages.COMMAND_STATE_REJECTED and update.command_id in self.forged and not busy:
             self.met["unsigned-intent-refused"] += 1
-        if busy:
+        if busy:  # the node has not kept the command, so this stream may deliver it again
             self._known_commands.setdefault(stream, set()).discard(update.command_id)
             self._busy_streams[update.command_id] = stream
-        if (
-            update.state == messages.COMMAND_STATE_REJECTED
-            and busy
-            and node_id not in self.busy_expected
-            and stream not in self._streams_short_of_credit
-            and stream > self._last_stale_stream
-        ):
+        may_be_busy = (
+            node_id in self.busy_expected or stream in self._streams_short_of_credit or self._predates_restore(stream)
+        )
+        if update.state == messages.COMMAND_STATE_REJECTED and busy and not may_be_busy:
             self._violations.add("credits are never exceeded", f"{node_id} had no credit left for {update.command_id}")
 
 

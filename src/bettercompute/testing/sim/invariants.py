@@ -4,7 +4,7 @@ The checks use only the rows, the process that wrote them, and the time; never t
 violation ends the run. See docs/internals/testing.md, "Simulator".
 
 The ledger is an in-memory copy of the committed rows. For a `RowChange`, `moved(column)` says that the value changed,
-and `became(column)` that it changed to something other than NULL. A client is a process; gateways are named `gw...`. A
+and `became(column)` that it changed to something other than NULL. A client is the name of a process. A
 gateway's id is the key of its lease. A gap is a range of events that a node can no longer send. A node is
 *forgotten* when its row is deleted.
 """
@@ -85,6 +85,10 @@ class Outages:
 MARGIN_MS = 1_000
 
 
+def _is_gateway(client: str) -> bool:
+    return client.startswith("gw")
+
+
 class TransactionRules:
     """Checks each transaction."""
 
@@ -96,7 +100,7 @@ class TransactionRules:
         # The process that created each lease, by gateway id.
         self._owner_of_lease: dict[str, str] = {}
         # The journal id and seq of each stored event, by node id and event id.
-        self._event_ids: dict[tuple[str, str], tuple[str, int]] = {}
+        self._event_positions: dict[tuple[str, str], tuple[str, int]] = {}
         # The highest stored seq, by node id and journal id.
         self._last_seq: dict[tuple[str, str], int] = {}
         self._seqs_ever_stored: dict[tuple[str, str], set[int]] = {}
@@ -109,7 +113,9 @@ class TransactionRules:
     def database_restored(self) -> None:
         """Rebuild the record of stored events from the restored database."""
         events = self._ledger.rows["node_events"]
-        self._event_ids = {(node, row["event_id"]): (journal, seq) for (node, journal, seq), row in events.items()}
+        self._event_positions = {
+            (node, row["event_id"]): (journal, seq) for (node, journal, seq), row in events.items()
+        }
         self._last_seq = {}
         for node_id, journal_id, seq in events:
             key = (node_id, journal_id)
@@ -117,14 +123,14 @@ class TransactionRules:
 
     def judge(self, client: str, changes: Sequence[RowChange]) -> None:
         """Check one transaction. `client` is the name of the process."""
-        disconnected = False
+        wrote_disconnect = False
         for change in changes:
             match change.table:
-                case "leases" if change.old is None:
+                case "leases" if change.old is None:  # `old` is None for an insert, and `new` is None for a delete
                     self._owner_of_lease[str(change.key[0])] = client
                 case "node_sessions" if change.old is not None:
                     self._check_session(client, change)
-                    disconnected |= change.became("disconnected_at")
+                    wrote_disconnect |= change.became("disconnected_at")
                 case "nodes" if change.new is None:
                     self._check_forgotten(str(change.key[0]))
                 case "nodes" if change.old is not None:
@@ -140,10 +146,11 @@ class TransactionRules:
                         self._violations.add(
                             "revocations are permanent", f"{change.key[0]}: {change.old} -> {change.new}"
                         )
-        if disconnected:
-            touched = [change for change in changes if change.table == "commands"]
-            if touched:
-                text = f"{client} wrote a disconnect and, with it, {touched[0]}"
+        if wrote_disconnect:
+            # A node that is offline may still run its commands, so a disconnect must leave them as they are.
+            command_changes = [change for change in changes if change.table == "commands"]
+            if command_changes:
+                text = f"{client} wrote a disconnect and, with it, {command_changes[0]}"
                 self._violations.add("nothing is released by a disconnect", text)
 
     # One live session for each node, and only its gateway writes it
@@ -161,7 +168,8 @@ class TransactionRules:
         if new_session:
             self._check_node_admitted(str(node_id), f"{node_id}: {old} -> {new} by {client}")
             self._check_certificate(new["cert_serial"], f"{node_id}: {old} -> {new} by {client}")
-        if not any(change.moved(name) for name in ROUTING) or not client.startswith("gw"):
+        changes_routing = any(change.moved(name) for name in ROUTING)
+        if not changes_routing or not _is_gateway(client):
             return
         # The write must come from the new gateway if it starts a session, and otherwise from the session's gateway.
         holder = new["gateway_id"] if new["session_epoch"] > old["session_epoch"] else old["gateway_id"]
@@ -237,11 +245,13 @@ class TransactionRules:
         if old is not None:
             if old["state"] >= TERMINAL_FROM and (change.moved("state") or change.moved("reason")):
                 self._violations.add("a command ends once", f"{change.key[0]}: {old} -> {new} by {client}")
-            went_back = new["state"] < old["state"] and (old["state"], new["state"]) != (DISPATCHED, PENDING)
-            if went_back:
+            # The one step back that is allowed: for example, a node has refused the command as BUSY.
+            is_queued_again = (old["state"], new["state"]) == (DISPATCHED, PENDING)
+            if new["state"] < old["state"] and not is_queued_again:
                 self._violations.add("commands go forward", f"{change.key[0]}: {old} -> {new} by {client}")
-        sent = new["session_epoch"] is not None and (change.moved("session_epoch") or change.moved("attempt"))
-        if sent and client.startswith("gw"):
+        # Each delivery stores the session in which it is sent, and the number of the attempt.
+        is_being_sent = new["session_epoch"] is not None and (change.moved("session_epoch") or change.moved("attempt"))
+        if is_being_sent and _is_gateway(client):
             self._check_sender(client, new, f"{change.key[0]}: {old} -> {new}")
 
     def _check_sender(self, client: str, command: Values, detail: str) -> None:
@@ -264,7 +274,7 @@ class TransactionRules:
         node_id, journal_id, seq = change.key
         new = change.new
         assert new is not None
-        first_position = self._event_ids.setdefault((node_id, new["event_id"]), (journal_id, seq))
+        first_position = self._event_positions.setdefault((node_id, new["event_id"]), (journal_id, seq))
         if first_position != (journal_id, seq):
             text = f"{node_id}: {new['event_id']} is stored as {first_position} and as {(journal_id, seq)}"
             self._violations.add("events are stored once", text)

@@ -127,13 +127,12 @@ class Ledger:
         for notification in heard:
             if notification.channel != CHANNEL:
                 continue
-            # The first element is only a serial number: see `_trigger`.
-            table, old, new = json.loads(notification.payload)[1:]
-            change = _change(table, old, new)
-            first = changes.get((table, change.key))
-            changes[table, change.key] = (
-                change if first is None else RowChange(table, change.key, first.old, change.new)
-            )
+            # `_trigger_sql` writes the payload.
+            _serial_number, table, old, new = json.loads(notification.payload)
+            change = _decode_change(table, old, new)
+            if (earlier := changes.get((table, change.key))) is not None:
+                change = RowChange(table, change.key, earlier.old, change.new)
+            changes[table, change.key] = change
         for change in changes.values():
             if change.new is None:
                 removed = self.rows[change.table].pop(change.key, None)
@@ -148,7 +147,7 @@ def reload(ledger: Ledger, server: SimulatedServer) -> None:
     """Read all watched tables again, after a restore."""
     for watched in WATCHED:
         rows = server.query(
-            f"SELECT {_values(watched, 't')}::text AS reported FROM {watched.table} t"  # noqa: S608 - names of our own
+            f"SELECT {_values_sql(watched, 't')}::text AS reported FROM {watched.table} t"  # noqa: S608 - names of our own
             f" ORDER BY {', '.join((*watched.key, *watched.newest_by))}"
         )
         decoded = [dict(zip(watched.names, json.loads(row["reported"]), strict=True)) for row in rows]
@@ -169,7 +168,7 @@ def called_for(server: SimulatedServer) -> set[str]:
     return {row["id"] for row in failures}
 
 
-def _change(table: str, old: Sequence[Any] | None, new: Sequence[Any] | None) -> RowChange:
+def _decode_change(table: str, old: Sequence[Any] | None, new: Sequence[Any] | None) -> RowChange:
     names = _BY_TABLE[table].names
     before = None if old is None else dict(zip(names, old, strict=True))
     after = None if new is None else dict(zip(names, new, strict=True))
@@ -180,23 +179,25 @@ def _change(table: str, old: Sequence[Any] | None, new: Sequence[Any] | None) ->
 
 def install(server: SimulatedServer) -> None:
     """Create the triggers."""
-    server.script("CREATE SEQUENCE sim_changes_seq;" + "".join(_trigger(watched) for watched in WATCHED))
+    server.script("CREATE SEQUENCE sim_changes_seq;" + "".join(_trigger_sql(watched) for watched in WATCHED))
 
 
-def _values(watched: WatchedTable, row: str) -> str:
+def _values_sql(watched: WatchedTable, row: str) -> str:
+    """Return SQL for a JSON array of a row's values, in the order of `watched.names`. `row` is its alias in SQL."""
     plain = [f"{row}.{name}" for name in (*watched.key, *watched.columns)]
-    return f"jsonb_build_array({', '.join([*plain, *(f'to_ms({row}.{name})' for name in watched.times)])})"
+    times_ms = [f"to_ms({row}.{name})" for name in watched.times]
+    return f"jsonb_build_array({', '.join([*plain, *times_ms])})"
 
 
-def _trigger(watched: WatchedTable) -> str:
+def _trigger_sql(watched: WatchedTable) -> str:
     table = watched.table
     # PostgreSQL drops equal notifications of one transaction, so each gets a number.
     return f"""
 CREATE FUNCTION sim_note_{table}() RETURNS trigger LANGUAGE plpgsql AS $$
 DECLARE old_row jsonb; new_row jsonb;
 BEGIN
-  IF TG_OP <> 'INSERT' THEN old_row := {_values(watched, "OLD")}; END IF;
-  IF TG_OP <> 'DELETE' THEN new_row := {_values(watched, "NEW")}; END IF;
+  IF TG_OP <> 'INSERT' THEN old_row := {_values_sql(watched, "OLD")}; END IF;
+  IF TG_OP <> 'DELETE' THEN new_row := {_values_sql(watched, "NEW")}; END IF;
   IF old_row IS DISTINCT FROM new_row THEN
     PERFORM pg_notify('{CHANNEL}', jsonb_build_array(nextval('sim_changes_seq'), '{table}', old_row, new_row)::text);
   END IF;

@@ -37,7 +37,9 @@ class SimulatedConnection:
         self._loop = asyncio.get_running_loop()
         self._context = contextvars.copy_context()
         self.process = PROCESS.get()
-        self._number = server.enter(self)
+        self._connection_number = server.enter(
+            self
+        )  # registers the connection; `terminate` unregisters it with `leave`
 
     # asyncpg's interface
 
@@ -49,7 +51,7 @@ class SimulatedConnection:
         """LISTEN."""
         await self.travel()
         # asyncpg passes a listener the connection, the sender's pid, the channel and the payload.
-        self._server.listen(self._number, channel, self, lambda payload: listener(self, 0, channel, payload))
+        self._server.listen(self._connection_number, channel, self, lambda payload: listener(self, 0, channel, payload))
 
     async def fetch(self, sql: str, *arguments: Any) -> list[Row]:
         """Run a statement. Outside a transaction it has latency, and the connection may be lost before or after it."""
@@ -85,7 +87,7 @@ class SimulatedConnection:
     def terminate(self) -> None:
         """Close at once."""
         self.lost = True
-        self._server.leave(self._number)
+        self._server.leave(self._connection_number)
 
     # The network to the server
 
@@ -94,6 +96,7 @@ class SimulatedConnection:
         state = self._server.state
         if not self.lost and not state.down and not state.silent:
             await asyncio.sleep(state.latency_s())
+        # A fault may have begun during the sleep, so these are not `elif` branches.
         if state.silent and not self.lost:
             await asyncio.sleep(self._timeout_s if self._timeout_s is not None else SILENCE_S)
             raise TimeoutError("the server does not answer")

@@ -94,8 +94,10 @@ async def node_forgotten(context: SimulationContext, for_s: float) -> None:
         row = context.ledger.row("nodes", node.node_id)
         if row is None or row["revoked_at"] is None:
             return  # it has joined again meanwhile
-        # If the first request was committed without an answer, the second is refused: the node is gone.
-        if await _request(forget) or context.ledger.row("nodes", node.node_id) is None:
+        # The request is refused while the node has a session. It is also refused if `_request` repeats it after a
+        # commit whose answer was lost, so look at the row too.
+        is_forgotten = await _request(forget) or context.ledger.row("nodes", node.node_id) is None
+        if is_forgotten:
             # `context.frames` checks the protocol's frames. Its `met` counts the rare situations of a run.
             context.frames.met["forgotten"] += 1
             context.frames.forgotten(node.node_id)
@@ -134,7 +136,8 @@ async def _request(action: Callable[[], Awaitable[object]], *, retry: bool = Tru
         try:
             await action()
         except BetterComputeError as error:
-            if not retry or error.reason in {Reason.NOT_FOUND, Reason.CONFLICT}:
+            is_refused_for_good = error.reason in {Reason.NOT_FOUND, Reason.CONFLICT}
+            if is_refused_for_good or not retry:
                 return False
             await asyncio.sleep(RETRY_DELAY_S)
         else:

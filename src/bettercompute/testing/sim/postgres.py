@@ -143,9 +143,9 @@ class SimulatedServer:
         self._clock = clock
         self._open_link: ClientConnection | None = None
         """The connection whose transaction is open."""
-        self._begun = False
+        self._has_sent_begin = False
         """Whether BEGIN was sent for the open transaction. It is sent with the first statement that is not cached."""
-        self._changes_before = 0
+        self._writes_at_begin = 0
         """The cache's count of writes when the current transaction began."""
         self._results: list[tuple[str, Sequence[Any], list[Row]]] = []
         """The SQL, arguments and result of each statement of the open transaction, to be cached at its end."""
@@ -264,7 +264,8 @@ class SimulatedServer:
                 f"{link.client} begins a transaction inside one of {self._open_link.client}: something other than the "
                 "connection was awaited between BEGIN and COMMIT"
             )
-        self._open_link, self._begun = link, False
+        self._open_link = link
+        self._has_sent_begin = False
         self._start_tracking_changes()
 
     def end(self, link: ClientConnection, *, commit: bool) -> None:
@@ -272,7 +273,7 @@ class SimulatedServer:
         if self._open_link is not link:
             raise Bug(f"{link.client} ends a transaction that is not open")
         self._open_link = None
-        if self._begun:
+        if self._has_sent_begin:
             if not commit:
                 self._settings = self._read_only = None  # SET is undone with the rest
             self._connection.call(lambda connection: connection.script("COMMIT" if commit else "ROLLBACK"))
@@ -286,18 +287,18 @@ class SimulatedServer:
         if self._open_link is not None and not in_transaction:
             raise Bug(f"{link.client} runs a statement inside a transaction of {self._open_link.client}")
         self.statements += 1
-        # Before BEGIN was sent, cached results are valid inside a transaction, too.
-        bypasses_cache = (in_transaction and self._begun) or self.state.read_only
+        # A transaction can use the cache until it has sent BEGIN. After that it may have writes that are uncommitted.
+        bypasses_cache = (in_transaction and self._has_sent_begin) or self.state.read_only
         cached = None if bypasses_cache else self._cache.answer(sql, arguments)
         if cached is not None:
             rows = cached
         elif in_transaction:
-            if not self._begun:
+            if not self._has_sent_begin:
                 self._prepare(link.client, begin=True)
-                self._begun = True
+                self._has_sent_begin = True
             rows = self._connection.call(lambda connection: connection.query(sql, *arguments))
             self._results.append((sql, arguments, rows))
-        else:
+        else:  # the statement is a transaction of its own
             self._start_tracking_changes()
             self._prepare(link.client)
             rows = self._connection.call(lambda connection: connection.query(sql, *arguments))
@@ -308,27 +309,28 @@ class SimulatedServer:
         return rows
 
     def _start_tracking_changes(self) -> None:
-        self._changes_before = self._cache.changes
+        self._writes_at_begin = self._cache.changes
         self._results.clear()
 
     def _cache_results(self) -> None:
         """Cache the results of a transaction that has changed nothing."""
-        if self._cache.changes == self._changes_before:
+        if self._cache.changes == self._writes_at_begin:
             for result in self._results:
                 self._cache.keep(*result)
 
     def _prepare(self, client: str, *, begin: bool = False) -> None:
         """Set the real connection's virtual time, timeline and write mode. With `begin`, also send BEGIN."""
-        settings = (self.now_ms(), self.timeline)
-        sql = self._write_mode(client) + ("BEGIN;" if begin else "")
+        now_ms = self.now_ms()
+        settings = (now_ms, self.timeline)
+        sql = self._switch_write_mode(client) + ("BEGIN;" if begin else "")
         if self._settings != settings:
-            sql += f"SET sim.now_ms = '{settings[0]}'; SET sim.timeline = '{settings[1]}';"
+            sql += f"SET sim.now_ms = '{now_ms}'; SET sim.timeline = '{self.timeline}';"
         if sql:
             self._connection.call(lambda connection: connection.script(sql))
             self._settings = settings
 
-    def _write_mode(self, client: str) -> str:
-        """Return the SQL that makes the session read-only or writable, if it must change."""
+    def _switch_write_mode(self, client: str) -> str:
+        """Record the session as read-only or writable, and return the SQL to make it so. Empty: it is already."""
         read_only = self.state.read_only and client != SIMULATOR  # the simulator may always write
         if read_only == self._read_only:
             return ""

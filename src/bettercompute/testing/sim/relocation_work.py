@@ -33,7 +33,7 @@ async def relocate_for_ever(context: SimulationContext) -> None:
     """Send random backup, migration, cancel and drain requests, and cut hosts off."""
     rng, every_s = context.rng, context.scenario.work.relocation_every_s
     verbs = (*_VERBS, *["move"] * 30) if context.scenario.work.live_moves else _VERBS
-    while every_s:
+    while every_s:  # 0: the scenario has no such work
         await asyncio.sleep(rng.expovariate(1 / every_s))
         verb = rng.choice(verbs)
         node_id = rng.choice(sorted(context.instances.hosts))
@@ -51,8 +51,8 @@ async def cancel_stuck_moves(context: SimulationContext) -> None:
     """Cancel the migrations that wait while a host's report is refused after a restore."""
     await asyncio.sleep(_STUCK_AFTER_S)
     out_of_sync = await doctor.conditions(context.operator, types=(OUT_OF_STEP,))
-    # This reason means that the control plane has refused an instance in a host's report.
-    if any("entry-refused" in host.about for host in out_of_sync):
+    is_a_reported_instance_refused = any("entry-refused" in condition.about for condition in out_of_sync)
+    if is_a_reported_instance_refused:
         for instance_id in _instances_with_workflow(context):
             await _send_request(context, "cancel", instance_id)
     if out_of_sync and context.scenario.work.live_moves:
@@ -111,7 +111,8 @@ async def _send_request(context: SimulationContext, verb: str, instance_id: str)
 
 
 async def _request(context: SimulationContext, transaction: Transaction, *, verb: str, instance_id: str) -> None:
-    services, instance = context.services, await lookup.find(transaction, instance_id)
+    services = context.services
+    instance = await lookup.find(transaction, instance_id)
     if verb == "backup":
         await backups.begin(services, transaction, instance, asked_by=OPERATOR, keep=2)
     elif verb == "move" and context.scenario.work.live_moves:
@@ -145,18 +146,18 @@ async def _outage(context: SimulationContext, node_id: str) -> None:
     # Reset its open connections, and then block its traffic.
     context.network.cut(host=node_id)
     context.network.block(directions)
-    instance_ids = _smallest_instances(context, node_id)
+    instances_to_recover = _smallest_instances(context, node_id)
     await asyncio.sleep(rng.uniform(2, 5))
     is_declared_lost = rng.random() < 0.25
     if is_declared_lost:
-        rows = context.ledger.rows["allocations"].values()
+        allocations = [row for row in context.ledger.rows["allocations"].values() if row["node_id"] == node_id]
         # Tell the checks that the host's bookings may end early, and that its migrating VMs may run twice.
-        context.bookings.cut_short |= {row["booking_id"] for row in rows if row["node_id"] == node_id} - {None}
+        context.bookings.cut_short |= {row["booking_id"] for row in allocations if row["booking_id"] is not None}
         context.instances.repaired |= _leaving_live(context, node_id)
         context.instances.declared_lost.add(node_id)
         request = partial(losses.declare, context.services, node_id=node_id, asked_by=OPERATOR, why="it is silent")
         await context.ask("lost", node_id, request)
-    for instance_id in instance_ids:
+    for instance_id in instances_to_recover:
         await _send_request(context, "repair", instance_id)
     await booking_work.repair(context, node_id)
     await asyncio.sleep(rng.uniform(1, 8))

@@ -196,7 +196,7 @@ def parse(text: str, *, name: str) -> Scenario:
         else:
             raise refuse(Reason.BAD_REQUEST, f"scenario {name} has no table [{table}]: {', '.join(_TABLES)}, [[fault]]")
     scenario = Scenario(name=name, **tables)
-    if not scenario.fleet.nodes + scenario.fleet.daemons:
+    if not scenario.fleet.nodes and not scenario.fleet.daemons:
         raise refuse(Reason.BAD_REQUEST, f"scenario {name} has neither nodes nor daemons: there is nothing to check")
     if scenario.work.instance_every_s and not (scenario.fleet.daemons and scenario.fleet.signing):
         raise refuse(Reason.BAD_REQUEST, f"scenario {name} has instances: give [fleet] daemons and `signing = true`")
@@ -207,16 +207,18 @@ def parse(text: str, *, name: str) -> Scenario:
 
 
 def _check_pool(scenario: Scenario) -> None:
+    """Refuse a drill, or work in a storage pool, that the rest of the scenario cannot support."""
     name, work, fleet, drill = scenario.name, scenario.work, scenario.fleet, scenario.drill
     if drill and not (drill.killed or drill.frozen or drill.cut_off or drill.loses_ceph):
         raise refuse(Reason.BAD_REQUEST, f"scenario {name} has a drill: give it killed, frozen, cut_off or loses_ceph")
     if drill and (fleet.daemons < 4 or fleet.agents < 2 or work.pool_every_s):
         fix = "give [fleet] at least 4 daemons and 2 agents, and leave out [work] pool_every_s"
         raise refuse(Reason.BAD_REQUEST, f"scenario {name} has a drill: {fix}")
-    if (work.pool_every_s or drill) and not (fleet.daemons and fleet.agents and fleet.signing):
+    has_pool = bool(work.pool_every_s or drill)
+    if has_pool and not (fleet.daemons and fleet.agents and fleet.signing):
         fix = "give [fleet] daemons, agents and `signing = true`"
         raise refuse(Reason.BAD_REQUEST, f"scenario {name} has a storage pool: {fix}")
-    if (work.pool_every_s or drill) and (work.instance_every_s or fleet.nodes):
+    if has_pool and (work.instance_every_s or fleet.nodes):
         fix = "leave out [work] instance_every_s, and set [fleet] `nodes = 0`"
         raise refuse(Reason.BAD_REQUEST, f"scenario {name} has a storage pool: {fix}")
 
@@ -257,16 +259,16 @@ _MAXIMUMS: Mapping[str, float] = {
     "gateways": 64,
     "workers": 64,
     "cancel_share": 1,
-    **dict.fromkeys(asdict(Drill()), 1),
+    **dict.fromkeys(asdict(Drill()), 1),  # each key of [drill] is a probability
     "network_ms": 60_000,
     "database_ms": 60_000,
     "disk_ms": 60_000,
 }
 
 
-def _value_problem(key: str, value: object, kind: str) -> str:
-    """Return what is wrong with a value, or an empty string. `kind` is the field's annotation."""
-    match kind:
+def _value_problem(key: str, value: object, type_name: str) -> str:
+    """Return what is wrong with a value, or an empty string. `type_name` is the field's annotation, as text."""
+    match type_name:
         case "bool":
             return "" if isinstance(value, bool) else "is neither true nor false"
         case "str":
@@ -278,7 +280,7 @@ def _value_problem(key: str, value: object, kind: str) -> str:
         case _:
             has_right_type = _is_number(value)
     if not has_right_type:
-        return "is not a whole number" if kind == "int" else "is not a number"
+        return "is not a whole number" if type_name == "int" else "is not a number"
     assert isinstance(value, int | float), "checked above"
     if value < 0:
         return "is below 0"
@@ -293,7 +295,8 @@ def _range_problem(key: str, value: object) -> str:
     if not _is_range(value):
         return "is not a range [from, to]"
     assert isinstance(value, list), "checked above"
-    return _maximum_problem(key, value[1])
+    _low, high = value
+    return _maximum_problem(key, high)
 
 
 def _maximum_problem(key: str, value: float) -> str:

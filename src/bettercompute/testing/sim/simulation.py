@@ -228,7 +228,7 @@ def _make_context(scenario: Scenario, *, seed: int, dsn: str, folder: Path) -> S
             seed=str(seed),
         ),
     )
-    context.transactions.sent_events = frames.sent_events
+    context.transactions.sent_events = frames.sent_events  # one dict: `frames` fills it, and `transactions` reads it
     server.on_commit = context.committed
     return context
 
@@ -321,26 +321,32 @@ def _pooled_host(context: SimulationContext, daemon: BcdNode, *, address: str) -
     return host
 
 
+def _workloads(context: SimulationContext) -> list[Coroutine[Any, Any, None]]:
+    """Return the work that goes on until the faults end. Each returns at once if the scenario has no such work."""
+    return [
+        work.enqueue_for_ever(context),
+        work.events_for_ever(context),
+        work.abandon_for_ever(context),
+        work.specs_for_ever(context),
+        rollout_work.begin_for_ever(context),
+        instance_work.change_for_ever(context),
+        booking_work.book_for_ever(context),
+        failing_gpus.fail_for_ever(context),
+        relocation_work.relocate_for_ever(context),
+        work.rejoin_expired_for_ever(context),
+        address_work.assign_for_ever(context),
+        pool_work.change_for_ever(context),
+    ]
+
+
 async def _phases(context: SimulationContext, drill: FailoverDrill | None) -> float | None:
     """Play the phases, and return how long the settling took. None: a rule was violated first."""
     phases = context.scenario.phases
-    context.operator_process.spawn(rollout_work.resume_for_ever(context))  # also after the last fault
+    # These two go on after the last fault.
+    context.operator_process.spawn(rollout_work.resume_for_ever(context))
     context.operator_process.spawn(pool_work.write_and_repair_for_ever(context))
-    # A workload returns at once if the scenario has no such work.
-    workloads = [
-        context.operator_process.spawn(work.enqueue_for_ever(context)),
-        context.operator_process.spawn(work.events_for_ever(context)),
-        context.operator_process.spawn(work.abandon_for_ever(context)),
-        context.operator_process.spawn(work.specs_for_ever(context)),
-        context.operator_process.spawn(rollout_work.begin_for_ever(context)),
-        context.operator_process.spawn(instance_work.change_for_ever(context)),
-        context.operator_process.spawn(booking_work.book_for_ever(context)),
-        context.operator_process.spawn(failing_gpus.fail_for_ever(context)),
-        context.operator_process.spawn(relocation_work.relocate_for_ever(context)),
-        context.operator_process.spawn(work.rejoin_expired_for_ever(context)),
-        context.operator_process.spawn(address_work.assign_for_ever(context)),
-        context.operator_process.spawn(pool_work.change_for_ever(context)),
-    ]
+    workloads = [context.operator_process.spawn(workload) for workload in _workloads(context)]
+    # Work without faults.
     if drill:
         await drill.prepare()
     else:
@@ -348,6 +354,7 @@ async def _phases(context: SimulationContext, drill: FailoverDrill | None) -> fl
     for node in context.nodes:
         if context.scenario.work.largest_messages and isinstance(node, BcdNode):
             node.inflate_inventory()
+    # Work with faults.
     injectors = [asyncio.create_task(_inject(context, plan)) for plan in context.scenario.faults]
     drilling = None if drill is None else asyncio.create_task(drill.run())
     await _wait_unless_violated(context, asyncio.sleep(phases.faults_s))
@@ -360,9 +367,9 @@ async def _phases(context: SimulationContext, drill: FailoverDrill | None) -> fl
         await drilling
     if context.violations.found:
         return None
-    # To save time, only some drills go on to the settling phase.
+    # Settling. To save time, only some drills go on to this phase.
     if drill is not None and not drill.drawn.settles:
-        return 0
+        return 0  # no time, but not None, which would mean a violation
     context.log("no more faults")
     settled_s = await _settle(context)
     if settled_s is not None and context.scenario.work.gpu_fault_every_s:

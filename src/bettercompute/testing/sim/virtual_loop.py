@@ -77,7 +77,7 @@ class NumberedTask(asyncio.Task[T]):
         super().__init__(coroutine, loop=loop, context=context, **options)
         process = PROCESS.get() if context is None else context.get(PROCESS)
         if process is not None:
-            process.tasks[self._number] = self
+            process.tasks[self._number] = self  # so that `SimulatedProcess.finish` can end it
             self.add_done_callback(process.forget)
 
     @property
@@ -129,7 +129,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         selector = _JumpingSelector()
         super().__init__(selector)
         selector.jump = self._jump
-        self._clock_resolution = RESOLUTION_S
+        self._clock_resolution = RESOLUTION_S  # asyncio's own attribute: timers that are this close count as due
         self._now_s = START_S
         self.task_numbers = itertools.count(1)
         self.disk_latency_s: Callable[[], float] = lambda: 0.0

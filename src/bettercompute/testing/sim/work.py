@@ -1,4 +1,7 @@
-"""The normal work during a simulation: commands, cancels, specs, events."""
+"""The normal work during a simulation: commands, cancels, specs, events.
+
+Each `every_s` is a mean interval from the scenario. If it is 0, the scenario has no such work, and the loop never runs.
+"""
 
 from __future__ import annotations
 
@@ -108,10 +111,11 @@ async def abandon_for_ever(context: SimulationContext) -> None:
     every_s = context.scenario.work.abandon_every_s
     while every_s:
         await asyncio.sleep(context.rng.expovariate(1 / every_s))
-        in_flight = [key for key, row in sorted(context.ledger.rows["commands"].items()) if row["state"] in IN_FLIGHT]
+        commands = sorted(context.ledger.rows["commands"].items())
+        in_flight = [command_id for (command_id,), row in commands if row["state"] in IN_FLIGHT]
         if not in_flight:
             continue
-        [command_id] = context.rng.choice(in_flight)
+        command_id = context.rng.choice(in_flight)
         try:
             await abandon(context.services, command_id=command_id, abandoned_by=OPERATOR, reason="a simulation")
         except BetterComputeError as error:
@@ -143,8 +147,10 @@ async def set_spec(context: SimulationContext, *, node_id: str) -> None:
 
     def edit(current: messages.NodeSpec) -> messages.NodeSpec:
         spec = messages.NodeSpec()
-        if context.rng.random() < PATCH_SHARE:
+        keeps_other_sections = context.rng.random() < PATCH_SHARE
+        if keeps_other_sections:
             spec.CopyFrom(current)
+        # A second, independent draw chooses the section to change.
         if context.rng.random() < PATCH_SHARE:
             spec.daemon.status_interval_ms = context.rng.randrange(60_000, 600_000)
         else:
@@ -164,6 +170,7 @@ async def events_for_ever(context: SimulationContext) -> None:
     filler = {"filler": "." * (MAX_EVENT_PAYLOAD_BYTES - 64)} if context.scenario.work.largest_messages else {}
     while every_s:
         await asyncio.sleep(context.rng.expovariate(1 / every_s))
-        for _ in range(context.rng.choice([1, 1, 1, 30])):
+        burst_size = context.rng.choice([1, 1, 1, 30])
+        for _ in range(burst_size):
             number += 1
             context.rng.choice(context.nodes).record_event(json.dumps({"number": number, **filler}))

@@ -47,10 +47,10 @@ class Line:
         """Schedule a delivery at the other end."""
         if self._closed:
             return
-        arrival_s = self._busy_until_s
+        arrival_s = self._busy_until_s  # without a latency, a time in the past means "at once"
         if self._latency_s is not None:
             arrival_s = max(arrival_s, self._loop.time()) + self._latency_s()
-        if self._in_transit:
+        if self._in_transit:  # a short latency must not let this delivery overtake the previous one
             arrival_s = max(arrival_s, self._in_transit[-1][0])
         self._in_transit.append((arrival_s, arrive))
         self._schedule()
@@ -132,8 +132,8 @@ class _Pipe:
         limits: TransportLimits,
         line: Line,
         inbox: Inbox,
-        ending: Callable[[_Ending], None],
-        sent_all: Callable[[], None],
+        on_end_arrived: Callable[[_Ending], None],
+        on_queue_empty: Callable[[], None],
     ) -> None:
         self.queued_bytes = 0
         self.message_bytes_max: int | None = None
@@ -142,13 +142,12 @@ class _Pipe:
         self._limits = limits
         self._line = line
         self._inbox = inbox
-        # `ending` is called when the end arrives at the receiver, and `sent_all` whenever the queue is empty.
-        self._on_end = ending
-        self._on_sent_all = sent_all
+        self._on_end_arrived = on_end_arrived
+        self._on_queue_empty = on_queue_empty
         self._loop = asyncio.get_running_loop()
         self._queue: deque[bytes] = deque()
         self._end: _Ending | None = None
-        self._unread_bytes = 0
+        self._unread_bytes = 0  # on the line or in the receiver's inbox; they take up the window
         self._pump_handle: asyncio.Handle | None = None
         self._closed = False
 
@@ -204,11 +203,11 @@ class _Pipe:
             self.queued_bytes -= size
             self._unread_bytes += size
             self._line.carry(size, functools.partial(self._arrived, message))
-        self._on_sent_all()
+        self._on_queue_empty()
         if self._end is not None and not self._closed:
             self._closed = True
             end = self._end
-            self._line.deliver(lambda: self._on_end(end))
+            self._line.deliver(lambda: self._on_end_arrived(end))
 
     def _arrived(self, message: bytes) -> None:
         if self.message_bytes_max is not None and len(message) > self.message_bytes_max and self.too_large is not None:
@@ -373,13 +372,17 @@ class MemoryClientCall(_CallEndpoint):
             limits=self._limits,
             line=to_server,
             inbox=other.inbox,
-            ending=other.on_half_close,
-            sent_all=self._drained.set,
+            on_end_arrived=other.on_half_close,
+            on_queue_empty=self._drained.set,
         )
         up.message_bytes_max = self._limits.message_bytes_max_by_path.get(other.path)
         up.too_large = other.refuse_large
         down = _Pipe(
-            limits=self._limits, line=to_client, inbox=self.inbox, ending=self._on_answer, sent_all=other.on_sent_all
+            limits=self._limits,
+            line=to_client,
+            inbox=self.inbox,
+            on_end_arrived=self._on_final_status,
+            on_queue_empty=other.on_sent_all,
         )
         self._out, self._in = up, down
         other._out, other._in = down, up  # noqa: SLF001 - the two ends of one call, of one class
@@ -416,7 +419,7 @@ class MemoryClientCall(_CallEndpoint):
         self._server_call.lose(end)
         self._on_ended(self)
 
-    def _on_answer(self, end: _Ending) -> None:
+    def _on_final_status(self, end: _Ending) -> None:
         if self.status is None and self._lost is None:
             self.status, self.status_message, self.trailers = end.status, end.message, end.trailers
             self._out.close()

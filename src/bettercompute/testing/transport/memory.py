@@ -138,6 +138,7 @@ class MemoryConnection:
         self._calls: dict[MemoryClientCall, None] = {}
         self._going_away = False
         self._ping_timeout: asyncio.TimerHandle | None = None
+        # A `Line` is one direction of the connection. Each times its arrivals by the clock of its receiver.
         self.to_server = Line(clock=server.world.clock, latency_s=latency_s, changed=self._on_line_changed)
         self.to_client = Line(clock=clock, latency_s=latency_s, changed=self._on_line_changed)
 
@@ -212,18 +213,18 @@ class MemoryConnection:
     def going_away(self) -> None:
         """Send GOAWAY: refuse new calls, and close after the last one."""
         self._going_away = True
-        self._close_when_unused()
+        self._close_if_going_away_and_idle()
 
     def _on_call_ended(self, call: MemoryClientCall) -> None:
         self._calls.pop(call, None)
-        self._close_when_unused()
+        self._close_if_going_away_and_idle()
 
-    def _close_when_unused(self) -> None:
+    def _close_if_going_away_and_idle(self) -> None:
         if self._going_away and not self._calls:
             self.cut(EndKind.GOING_AWAY, "the server is going away")
 
     def _on_line_changed(self) -> None:
-        # A `Line` is one direction of the connection. While it is `held`, it delivers nothing.
+        """Start the PING timeout when a partition holds either direction, and cancel it when both deliver again."""
         partitioned = self.to_server.held or self.to_client.held
         if partitioned and self._ping_timeout is None:
             wait_s = self._limits.ping_interval_ms * self._limits.pings_unanswered_max / 1000
