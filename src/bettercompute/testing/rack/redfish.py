@@ -252,9 +252,8 @@ class Redfish:
         if self._spend_quirk_after_off("denial", quirks.denials_after_off):
             self.refused_logins += 1
             return self._unauthorized()
-        if request.body.get("ResetType") == "On" and self._spend_quirk_after_off(
-            "conflict", quirks.conflicts_after_off
-        ):
+        is_power_on = request.body.get("ResetType") == "On"
+        if is_power_on and self._spend_quirk_after_off("conflict", quirks.conflicts_after_off):
             return error(HTTPStatus.CONFLICT, "ActionParameterValueConflict")
         if request.method != "GET" and self._spend_busy_quirk():
             return error(HTTPStatus.SERVICE_UNAVAILABLE)

@@ -37,9 +37,7 @@ class SimulatedConnection:
         self._loop = asyncio.get_running_loop()
         self._context = contextvars.copy_context()
         self.process = PROCESS.get()
-        self._connection_number = server.enter(
-            self
-        )  # registers the connection; `terminate` unregisters it with `leave`
+        self._connection_number = server.enter(self)  # registers it with the server, until `terminate`
 
     # asyncpg's interface
 
