@@ -76,9 +76,11 @@ class Attachment(NamedTuple):
     """The rules for the spec's fields that belong to one kind of attachment."""
 
     fields: Mapping[str, FieldCopyScope]
+    """The names of its fields in `InstanceSpec`, and which copies of the spec keep each."""
     check: Callable[[InstanceSpec], None] | None
-    """Refuses values that no request makes. After a database restore, specs are adopted from hosts' reports."""
+    """Refuses invalid values. After a database restore, specs are adopted from hosts, which may have altered them."""
     needs: Callable[[InstanceSpec], HostRequirements] | None
+    """What a host must offer before the instance can be placed on it."""
     counts: Callable[[InstanceSpec], Mapping[str, int]] | None
     """What counts against quotas: bytes or numbers, by the fields of `billing.quotas.Holding`."""
     costs: Callable[[InstanceSpec], Mapping[str, int]] | None
@@ -132,7 +134,7 @@ def _volume_sizes(spec: InstanceSpec) -> list[int]:
     return [volume.size_bytes for volume in spec.volumes if not volume.deleted]
 
 
-def _own_gpus(spec: InstanceSpec) -> int:
+def _count_own_gpus(spec: InstanceSpec) -> int:
     """Return the number of GPUs, except those of a booking, which is itself counted and billed."""
     return 0 if spec.booking_id else len(spec.device_ids)
 
@@ -147,8 +149,9 @@ def _gpus_need_restart(spec: InstanceSpec) -> str:
     return "it has GPUs" if spec.device_ids else ""
 
 
-def _public_ipv4s(spec: InstanceSpec) -> int:
-    return sum(":" not in address for network in spec.networks if not network.nat for address in network.addresses)
+def _count_public_ipv4s(spec: InstanceSpec) -> int:
+    public_addresses = [address for network in spec.networks if not network.nat for address in network.addresses]
+    return sum(":" not in address for address in public_addresses)
 
 
 def _refuse_null_routed(spec: InstanceSpec) -> None:
@@ -190,7 +193,8 @@ KINDS: Final[Mapping[str, Attachment]] = {
         fields=dict.fromkeys(("root_disk_bytes", "disk_beyond_plan_bytes", "volumes"), FieldCopyScope.LEFTOVER),
         check=entries.check_disks,
         needs=lambda spec: HostRequirements(
-            {capabilities.INSTANCE_VOLUMES: _volume_sizes(spec)}, spec.root_disk_bytes + sum(_volume_sizes(spec))
+            {capabilities.INSTANCE_VOLUMES: _volume_sizes(spec)},
+            disk_bytes=spec.root_disk_bytes + sum(_volume_sizes(spec)),
         ),
         counts=lambda spec: {"disk_bytes": pool_disks.own_root_bytes(spec) + sum(_own_volume_sizes(spec))},
         costs=lambda spec: {"volume": sum(_own_volume_sizes(spec))},
@@ -209,7 +213,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         needs=lambda spec: HostRequirements({capabilities.INSTANCE_POOLS: spec.pool.name}),
         counts=None,  # the kind "disks" counts and bills them, wherever they are
         costs=None,
-        terms=None,  # customers read these events, and see no pool
+        terms=None,  # customers read `instance.settings-changed`, and must not see the pool
         obstacles=RequestBlockers(migration=None, live=None, delete=None),
         loses=None,
     ),
@@ -226,9 +230,9 @@ KINDS: Final[Mapping[str, Attachment]] = {
     "GPUs": Attachment(
         fields={"device_ids": FieldCopyScope.EACH_HOST, "booking_id": FieldCopyScope.INSTANCE},
         check=entries.check_gpus,
-        needs=lambda spec: HostRequirements(gpus=_own_gpus(spec)),
-        counts=lambda spec: {"gpus": _own_gpus(spec)},
-        costs=lambda spec: {"gpu": _own_gpus(spec)},
+        needs=lambda spec: HostRequirements(gpus=_count_own_gpus(spec)),
+        counts=lambda spec: {"gpus": _count_own_gpus(spec)},
+        costs=lambda spec: {"gpu": _count_own_gpus(spec)},
         terms=None,
         obstacles=RequestBlockers(migration=_refuse_booked_gpus, live=_gpus_need_restart, delete=None),
         loses=None,
@@ -292,8 +296,8 @@ KINDS: Final[Mapping[str, Attachment]] = {
                 capabilities.INSTANCE_OLD_NETWORK: floating.needs_old_network(spec),
             }
         ),
-        counts=lambda spec: {"addresses": _public_ipv4s(spec)},
-        costs=lambda spec: {"address": _public_ipv4s(spec)},
+        counts=lambda spec: {"addresses": _count_public_ipv4s(spec)},
+        costs=lambda spec: {"address": _count_public_ipv4s(spec)},
         terms=lambda spec: {
             "network": spec.networks[0].name if spec.networks else "",
             "addresses": entries.plain_addresses(spec),
@@ -525,7 +529,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         needs=None,
         counts=None,
         costs=None,
-        terms=None,  # it is one of the plain settings
+        terms=None,  # it is reported with the other settings of `vms.settings`
         obstacles=RequestBlockers(migration=None, live=None, delete=_refuse_delete_protected),
         loses=None,
     ),
@@ -535,7 +539,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         needs=None,
         counts=None,  # the backup plan limits how many are kept
         costs=None,  # the plan has the price, so `meters_of` lists it
-        terms=None,  # it is one of the plain settings
+        terms=None,  # it is reported with the other settings of `vms.settings`
         obstacles=RequestBlockers(migration=None, live=None, delete=None),
         loses=None,
     ),

@@ -119,8 +119,8 @@ def restart(entry: messages.InstanceSpec, state: State) -> None:
     """Boot a guest, and stop it first if it runs."""
     check_usable(entry, state)
     if entry.suspended:
-        lift = f"instances set {entry.name} --no-suspended"
-        command = f"customers resume {entry.owner}" if entry.suspended_with_owner else lift
+        resume_instance = f"instances set {entry.name} --no-suspended"
+        command = f"customers resume {entry.owner}" if entry.suspended_with_owner else resume_instance
         fix = f"first run `better-compute {command}`"
         raise conflict(Code.INSTANCE_SUSPENDED, f"instance {entry.name} is suspended", fix, customer_fix=ASK_PROVIDER)
     # `left_over`: a migration or a recovery has left this copy behind. Such a copy with pooled disks exists only after
@@ -136,7 +136,8 @@ def restart(entry: messages.InstanceSpec, state: State) -> None:
 def stop(entry: messages.InstanceSpec, state: State) -> None:
     """Stop a guest, and keep it off when its host boots."""
     check_usable(entry, state)
-    entry.state, entry.boots_iso = messages.INSTANCE_STATE_STOPPED, False
+    entry.state = messages.INSTANCE_STATE_STOPPED
+    entry.boots_iso = False
 
 
 def suspend_with_owner(entry: messages.InstanceSpec, *, runs: bool) -> None:
@@ -146,7 +147,8 @@ def suspend_with_owner(entry: messages.InstanceSpec, *, runs: bool) -> None:
     """
     if not entry.suspended and entry.state != messages.INSTANCE_STATE_DELETED:
         entry.suspended = entry.suspended_with_owner = True
-        entry.starts_at_resume, entry.state = runs, messages.INSTANCE_STATE_STOPPED
+        entry.starts_at_resume = runs
+        entry.state = messages.INSTANCE_STATE_STOPPED
 
 
 def resume_with_owner(entry: messages.InstanceSpec, state: State) -> None:
@@ -167,7 +169,8 @@ def give_gpus(entry: messages.InstanceSpec, device_ids: Sequence[str]) -> None:
     entry.image.firmware = "uefi"
     entry.starts_at_resume = entry.suspended_with_owner and bool(device_ids)
     if device_ids and not entry.suspended:
-        entry.state, entry.boots = messages.INSTANCE_STATE_RUNNING, _next_counter(entry.boots, entry)
+        entry.state = messages.INSTANCE_STATE_RUNNING
+        entry.boots = _next_counter(entry.boots, entry)
     else:
         entry.state = messages.INSTANCE_STATE_STOPPED
 
@@ -209,7 +212,8 @@ def rebuild(
         volume.ClearField("image")  # otherwise the host would recreate the volume too
     entry.ClearField("rescue_image")
     entry.ClearField("rescue_ssh_keys")
-    entry.password_ref, entry.boots_iso = "", False
+    entry.password_ref = ""
+    entry.boots_iso = False
     # A snapshot or a revert that keeps failing must not hold the rebuild up.
     entry.revert_to_ms = entry.reverted_at_ms = 0
     for snapshot in entry.snapshots:
@@ -226,9 +230,9 @@ def set_root_image(entry: messages.InstanceSpec, image: messages.InstanceImage) 
     the same image as the instance's current disk, the current name is kept.
     """
     is_same_system = bool(image.origin_sha256) and image.origin_sha256 == backup_store.origin_of(entry.image)
-    system = image.origin_name or (backup_store.installed_image_name(entry.image) if is_same_system else "")
+    origin_name = image.origin_name or (backup_store.installed_image_name(entry.image) if is_same_system else "")
     entry.image.CopyFrom(image)
-    entry.image.origin_name = system
+    entry.image.origin_name = origin_name
 
 
 def revert(entry: messages.InstanceSpec, state: State, *, snapshot: str) -> None:
@@ -268,7 +272,7 @@ def cancel_rebuild(
     check_usable(entry, state)
     # `made`: the host has reported a disk, so there is an old one to return to.
     has_old_disk = entry.made and could_not_rebuild(entry, state, reason=reason)
-    if not has_old_disk or before is None or before.rebuilds >= entry.rebuilds:
+    if not has_old_disk or before is None or before.rebuilds >= entry.rebuilds:  # the last: no rebuild since `before`
         raise conflict(
             Code.WRONG_STATE,
             f"instance {entry.name} is {state}, and only a rebuild whose new disk could not be made can be taken back",
@@ -349,23 +353,28 @@ def apply(
         count = getattr(settings, name)
         if count is not None and count != getattr(entry.shop, name):
             setattr(entry.shop, name, count)
-    firewalls.check_no_rules_beside_firewalls(entry, allow=settings.allow, names=settings.firewalls)
-    if settings.firewalls is not None:
-        entry.ClearField("firewalls")
-    deny_out = rules.deny_out_texts(entry.network_policy) if settings.deny_out is None else settings.deny_out
-    policy = messages.NetworkPolicy(
-        ingress=entry.network_policy.ingress if settings.allow is None else rules.ingress(settings.allow),
-        egress=rules.egress(deny_out, firewalls.allow_out(entry)),
-    )
-    entry.ClearField("network_policy")
-    if policy.ByteSize():
-        entry.network_policy.CopyFrom(policy)
+    _set_firewall_rules(entry, settings)
     # The remaining limits and flags, such as `suspended`, are checked and set by the table in `vms.settings`.
     put(entry, {name: value for name in SETTINGS if (value := getattr(settings, name)) is not None})
     # Keep a guest stopped that has shut itself down. Otherwise the changed spec would show it as `starting` until its
     # host answers, and a start request would do nothing.
     if entry.suspended or (state is State.OFF and entry.SerializeToString(deterministic=True) != before):
         entry.state = messages.INSTANCE_STATE_STOPPED
+
+
+def _set_firewall_rules(spec: messages.InstanceSpec, settings: Settings) -> None:
+    """Write the requested inbound and outbound rules. Rules that the request does not mention stay."""
+    firewalls.check_no_rules_beside_firewalls(spec, allow=settings.allow, names=settings.firewalls)
+    if settings.firewalls is not None:
+        spec.ClearField("firewalls")  # the caller attaches the new ones
+    deny_out = rules.deny_out_texts(spec.network_policy) if settings.deny_out is None else settings.deny_out
+    policy = messages.NetworkPolicy(
+        ingress=spec.network_policy.ingress if settings.allow is None else rules.ingress(settings.allow),
+        egress=rules.egress(deny_out, firewalls.allow_out(spec)),
+    )
+    spec.ClearField("network_policy")
+    if policy.ByteSize():
+        spec.network_policy.CopyFrom(policy)
 
 
 def change_cards(
@@ -425,6 +434,7 @@ def _resize(
     may_restart: bool,
     grows_live: bool,
 ) -> None:
+    """Set the vCPUs, the memory and the disks. Restart a running guest where the change needs it, or refuse."""
     vcpus = entries.checked_vcpus(_given_or(settings.vcpus, spec.vcpus))
     memory_bytes = entries.checked_memory(_given_or(settings.memory_bytes, spec.memory_bytes))
     disk_bytes = grown(spec.root_disk_bytes, _given_or(settings.disk_bytes, spec.root_disk_bytes), option="--disk")
@@ -436,16 +446,16 @@ def _resize(
         return
     # Freed capacity is sold again at once, so shrinking needs the host's confirmation that the guest is off.
     shrinks = vcpus < spec.vcpus or memory_bytes < spec.memory_bytes or bool(settings.remove_volumes)
-    may_run = state not in {State.STOPPED, State.OFF}
+    may_be_running = state not in {State.STOPPED, State.OFF}
     keeps_cpus_and_memory = (vcpus, memory_bytes) == (spec.vcpus, spec.memory_bytes)
     only_disks_grow = keeps_cpus_and_memory and not (settings.add_volumes or shrinks)
-    if may_run and only_disks_grow and spec.state == messages.INSTANCE_STATE_RUNNING:
+    if may_be_running and only_disks_grow and spec.state == messages.INSTANCE_STATE_RUNNING:
         grown_ids = [old.volume_id for old, new in zip(spec.volumes, volumes or (), strict=False) if old != new]
         if disk_bytes != spec.root_disk_bytes:
             grown_ids.append(disk_growth.ROOT)
         _restart_if_growth_needs_it(spec, state, grown_ids, may_restart=may_restart, grows_live=grows_live)
-    elif may_run and (shrinks or spec.state != messages.INSTANCE_STATE_STOPPED):
-        # A guest that is still stopping may grow without this: it gets the new size at its next boot.
+    elif may_be_running and (shrinks or spec.state != messages.INSTANCE_STATE_STOPPED):
+        # A guest that grows while it is still stopping takes neither branch: it gets the new size at its next boot.
         _restart_for_resize(spec, state, may_restart=may_restart, removes_volumes=bool(settings.remove_volumes))
     spec.vcpus, spec.memory_bytes, spec.root_disk_bytes = sizes
     if volumes is not None:

@@ -53,9 +53,8 @@ DEFAULT_DISK_BYTES: Final = 10 << 30
 
 # More vCPUs would need an emulated IOMMU.
 _VCPUS_MAX: Final = 255
-# Each is a minimum and a maximum.
-_MEMORY_BYTES: Final = (16 * MIB, 64 << 40)
-_DISK_BYTES: Final = (MIB, 1 << 50)
+_MEMORY_BYTES_MIN_MAX: Final = (16 * MIB, 64 << 40)
+_DISK_BYTES_MIN_MAX: Final = (MIB, 1 << 50)
 _USER_DATA_BYTES_MAX: Final = 64 * KIB
 # Linux's limit for a host name. Some distributions set the fully qualified name as the host name.
 _HOSTNAME_CHARS_MAX: Final = 64
@@ -69,7 +68,7 @@ TEST_OWNER: Final = "(check)"
 """The owner of the test VMs of `capacity check --full`. No customer can have this name."""
 # A customer's token is scoped by a label whose value is the owner, so an owner must be a valid label value.
 _OWNER: Final = re.compile(r"[A-Za-z0-9._:/@+~-]{0,256}")
-_WORD: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+_IDENTIFIER: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _PCI_ADDRESS: Final = re.compile(r"[0-9a-f]{4,8}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]")
 _MAC: Final = re.compile(r"[0-9a-f]{2}(?::[0-9a-f]{2}){5}")
 _DESIRED_STATES: Final = (
@@ -84,8 +83,8 @@ def check_name(name: str) -> None:
     if not _NAME.fullmatch(name):
         problem = f"{shown(name)} cannot name an instance, because it becomes the guest's host name"
         fix = "use up to 63 lower-case letters, digits and inner hyphens, such as web-1"
-        full = ", and give a full host name with --hostname" if "." in name else ""
-        raise refuse(Reason.BAD_REQUEST, problem, fix=fix + full, customer_fix=fix)
+        hostname_hint = ", and give a full host name with --hostname" if "." in name else ""
+        raise refuse(Reason.BAD_REQUEST, problem, fix=fix + hostname_hint, customer_fix=fix)
 
 
 def is_hostname(text: str) -> bool:
@@ -102,7 +101,9 @@ def check_order(entry: messages.InstanceSpec) -> None:
         )
     if len(entry.reference) > _REFERENCE_CHARS_MAX or not entry.reference.isprintable():
         raise _refuse(f"a reference is one line of up to {_REFERENCE_CHARS_MAX} characters: shorten it")
-    if (entry.plan or entry.plan_version) and not (_WORD.fullmatch(entry.plan) and 0 < entry.plan_version < 1 << 31):
+    if (entry.plan or entry.plan_version) and not (
+        _IDENTIFIER.fullmatch(entry.plan) and 0 < entry.plan_version < 1 << 31
+    ):
         raise _refuse("its plan lacks a valid name or version")
 
 
@@ -127,12 +128,12 @@ def checked_vcpus(vcpus: int) -> int:
 
 def checked_memory(size_bytes: int) -> int:
     """Return a size of memory, rounded up to whole MiB, or refuse it."""
-    return _checked_size(size_bytes, _MEMORY_BYTES, option="--memory", example="2GiB")
+    return _checked_size(size_bytes, _MEMORY_BYTES_MIN_MAX, option="--memory", example="2GiB")
 
 
 def checked_disk(size_bytes: int, *, option: str = "--disk") -> int:
     """Return the size of a disk, rounded up to whole MiB, or refuse it."""
-    return _checked_size(size_bytes, _DISK_BYTES, option=option, example="20GiB")
+    return _checked_size(size_bytes, _DISK_BYTES_MIN_MAX, option=option, example="20GiB")
 
 
 def checked_volumes(sizes_bytes: Iterable[int]) -> list[int]:
@@ -207,13 +208,13 @@ def parse_ssh_keys(texts: Iterable[str]) -> list[str]:
     keys: list[str] = []
     for text in texts:
         try:
-            keys += ssh_keys.parse(text, never="stored")
+            keys += ssh_keys.parse(text, never="stored")  # its error says that a private key is never "stored"
         except ValueError as error:
             problem, _, fix = str(error).partition(": ")
             raise refuse(
                 Reason.BAD_REQUEST, f"an SSH key cannot be used, because {problem}", fix=fix, customer_fix=fix
             ) from None
-    return _within_limits(list(dict.fromkeys(keys)))
+    return _checked_key_limits(list(dict.fromkeys(keys)))
 
 
 def _are_stored_keys(lines: Iterable[str]) -> bool:
@@ -221,10 +222,10 @@ def _are_stored_keys(lines: Iterable[str]) -> bool:
 
     This is more lenient than `parse_ssh_keys`, because earlier releases accepted more, and their specs stay valid.
     """
-    return all(line == printable(line) and ssh_keys.parse_key_line(line) for line in _within_limits(list(lines)))
+    return all(line == printable(line) and ssh_keys.parse_key_line(line) for line in _checked_key_limits(list(lines)))
 
 
-def _within_limits(keys: list[str]) -> list[str]:
+def _checked_key_limits(keys: list[str]) -> list[str]:
     if len(keys) > MAX_SSH_KEYS or sum(map(len, keys)) > _SSH_KEYS_CHARS_MAX:
         raise _refuse(
             f"there are {len(keys)} SSH keys with {sum(map(len, keys)):,} characters, and the limit is {MAX_SSH_KEYS} "
@@ -298,16 +299,18 @@ def check_own_fields(entry: messages.InstanceSpec) -> None:
     settings.check({name: getattr(entry.overrides, name) for name in settings.LIMITS})
     settings.check({"bandwidth_bits_per_second": entry.throttle_bits_per_second})
     rules.egress(entry.overrides.deny_out)  # raises if a rule is invalid
-    policy = entry.network_policy
-    # Valid rules stay the same when they are written as texts and parsed again.
-    if (
-        not (_are_stored_keys(entry.ssh_authorized_keys) and _are_stored_keys(entry.rescue_ssh_keys))
-        or rules.ingress(rules.allow_texts(policy)) != list(policy.ingress)
-        or rules.egress(rules.deny_out_texts(policy), rules.allow_out_texts(policy)) != list(policy.egress)
-    ):
+    has_valid_keys = _are_stored_keys(entry.ssh_authorized_keys) and _are_stored_keys(entry.rescue_ssh_keys)
+    if not (has_valid_keys and _is_valid_policy(entry.network_policy)):
         raise _refuse("its SSH keys or rules are not in the form that the control plane writes")
-    if not _WORD.fullmatch(entry.runtime):
+    if not _IDENTIFIER.fullmatch(entry.runtime):
         raise _refuse("its runtime has no valid name")
+
+
+def _is_valid_policy(policy: messages.NetworkPolicy) -> bool:
+    """Return whether firewall rules stay the same when they are written as texts and parsed again."""
+    if rules.ingress(rules.allow_texts(policy)) != list(policy.ingress):
+        return False
+    return rules.egress(rules.deny_out_texts(policy), rules.allow_out_texts(policy)) == list(policy.egress)
 
 
 def check_disks(entry: messages.InstanceSpec) -> None:
@@ -316,7 +319,7 @@ def check_disks(entry: messages.InstanceSpec) -> None:
     if entry.disk_beyond_plan_bytes > entry.root_disk_bytes:
         raise _refuse("it is billed for more than its root disk")
     checked_volumes(volume.size_bytes for volume in entry.volumes)
-    if not all(_WORD.fullmatch(volume.volume_id) for volume in entry.volumes):
+    if not all(_IDENTIFIER.fullmatch(volume.volume_id) for volume in entry.volumes):
         raise _refuse("a volume has no valid name")
 
 
@@ -359,7 +362,7 @@ def check_network(entry: messages.InstanceSpec) -> None:
     if len(entry.networks) != 1 or not _MAC.fullmatch(entry.networks[0].mac_address):
         raise _refuse("it does not have one network with a MAC address")
     network = entry.networks[0]
-    if not _WORD.fullmatch(network.name):
+    if not _IDENTIFIER.fullmatch(network.name):
         raise _refuse("its network has no valid name")
     try:
         addresses = [ipaddress.ip_interface(address) for address in network.addresses]
@@ -384,11 +387,11 @@ def _are_addresses_of_one_guest(addresses: list[ipaddress.IPv4Interface | ipaddr
 
 def parse_mac_address(text: str) -> str:
     """Return a NIC's MAC address in lower case. Refuses one that no NIC can have."""
-    found = text.strip().lower().replace("-", ":")
+    mac = text.strip().lower().replace("-", ":")
     # The lowest bit of the first byte marks a multicast address.
-    if not _MAC.fullmatch(found) or int(found[:2], 16) & 1 or found == "00:00:00:00:00:00":
+    if not _MAC.fullmatch(mac) or int(mac[:2], 16) & 1 or mac == "00:00:00:00:00:00":
         raise _refuse(f"{shown(text)} is not the MAC address of a NIC: write a unicast one, like 52:54:00:12:34:56")
-    return found
+    return mac
 
 
 def _refuse(message: str) -> Refused:

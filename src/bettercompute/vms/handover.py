@@ -51,7 +51,8 @@ def later(
 ) -> messages.InstanceSpec:
     """Return a copy of a spec with a later `changed_at_ms` and this desired state."""
     copy = messages.InstanceSpec.FromString(entry.SerializeToString())
-    copy.changed_at_ms, copy.state = max(now_ms, entry.changed_at_ms + 1), state
+    copy.changed_at_ms = max(now_ms, entry.changed_at_ms + 1)
+    copy.state = state
     return copy
 
 
@@ -65,14 +66,15 @@ def aside(
 ) -> messages.InstanceSpec:
     """Return a stopped spec that keeps an allocation's disks under another id, for a migration or a recovery.
 
-    `role` says what the new spec is for. The fields of attachments whose `FieldCopyScope` is lower are cleared.
+    `role` says what the new spec is for. It keeps an attachment's field only if that field's scope is at least `role`:
+    the copy of a `MIGRATION` keeps the private NICs, for example, and a `LEFTOVER` does not.
     """
     placeholder = later(entry, now_ms=now_ms, state=messages.INSTANCE_STATE_STOPPED)
     placeholder.instance_id, placeholder.name = instance_id, name
     placeholder.left_over = True
     placeholder.starts_at_resume = False
     placeholder.reference = ""
-    placeholder.left_by = entry.left_by if entry.left_over else entry.instance_id
+    placeholder.left_by = entry.left_by if entry.left_over else entry.instance_id  # always the real instance
     # The machine's UUID leaves with the instance, and libvirt runs no two guests with the same one.
     placeholder.machine_uuid = hardware.first_uuid(instance_id)
     placeholder.ClearField("move")
@@ -89,7 +91,7 @@ def drop_rebuild(entry: messages.InstanceSpec) -> None:
     """Let a host keep the disks that it has, even if it has not carried out a rebuild, a revert or a new TPM yet."""
     entry.rebuilds, entry.rebuilding, entry.rebuild_cancelled = 0, False, False
     entry.revert_to_ms = entry.reverted_at_ms = entry.new_tpm_at_ms = entry.new_variables_at_ms = 0
-    if entry.made:
+    if entry.made:  # a volume with an image would be restored from it again
         for volume in entry.volumes:
             volume.ClearField("image")
 
@@ -98,6 +100,7 @@ def housed(entry: messages.InstanceSpec, *, like: messages.InstanceSpec) -> mess
     """Return a copy of `entry` with the allocation of `like`: its id, CPUs, GPUs, disks and snapshots."""
     copy = messages.InstanceSpec.FromString(entry.SerializeToString())
     _ALLOCATION_FIELDS.MergeMessage(like, copy, replace_message_field=True, replace_repeated_field=True)
+    # Some hosts pin every guest to CPUs. That must not make a guest look as if it had ordered dedicated ones.
     copy.shares_cpus = bool(copy.placement.cpus) and not hardware.has_dedicated_cpus(entry)
     return copy
 
@@ -125,7 +128,7 @@ def make_from(entry: messages.InstanceSpec, images: Mapping[str, messages.Instan
     ]
     del entry.volumes[:]
     entry.volumes.extend(volumes)
-    if "" in images:
+    if "" in images:  # the root disk gets another source, but holds the same system as before
         origin_sha256, x86_level = origin_of(entry.image), entry.image.x86_level
         entry.image.CopyFrom(images[""])
         entry.image.origin_sha256, entry.image.x86_level = origin_sha256, x86_level
@@ -175,5 +178,5 @@ def losses(repaired: messages.InstanceSpec, *, backup_at_ms: int | None, keeps_a
 
 def _cloud_init_id_follows_addresses(spec: messages.InstanceSpec) -> bool:
     """Return whether the guest has our cloud-init drive, and `keep_cloud_init_id` has not pinned its instance id."""
-    has_our_drive = not seed_in_use(spec)
+    has_our_drive = seed_in_use(spec) == ""  # otherwise it has an imported drive, or none
     return has_our_drive and not spec.original_addresses

@@ -22,7 +22,7 @@ __all__: list[str] = []
 _TEXT_CHARS_MAX: Final = 255
 # An instance's labels are in its spec, and the specs of a host share one budget (`sections`).
 _LABELS_BYTES_MAX: Final = 2 * KIB
-# A host name has at most 63 characters, and a suffix may be appended.
+# A host name has at most 63 characters, and `generate_candidate_names` may append a suffix of 5.
 _NAME_CHARS_MAX: Final = 58
 # Terraform replaces a server that loses these labels (`openstack.pins`), so only an explicit removal drops them.
 _OPENSTACK_PREFIX: Final = "openstack/"
@@ -30,7 +30,7 @@ _OPENSTACK_PREFIX: Final = "openstack/"
 _KEY: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:/ -]{0,127}(?<! )")
 # Control characters, line separators, and the marks that reverse the text around them. `str.isprintable` would also
 # refuse the joiners of emoji and of Persian, and depends on Python's version, whereas a stored spec must stay valid.
-_UNFIT: Final = re.compile("[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+_UNSAFE_CHAR: Final = re.compile("[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,25 +72,23 @@ class LabelChange:
         """Return a title and labels after the change."""
         if both := sorted(self.set.keys() & self.remove):
             raise refuse(Reason.BAD_REQUEST, f"the label {shown(both[0])} is both set and removed", fix="choose one")
-        kept = {
-            key: value
-            for key, value in labels.items()
-            if key not in self.remove and (key.startswith(_OPENSTACK_PREFIX) or not self.replace)
-        }
+        kept = {key: value for key, value in labels.items() if key not in self.remove}
+        if self.replace:
+            kept = {key: value for key, value in kept.items() if key.startswith(_OPENSTACK_PREFIX)}
         return TitleAndLabels(title=title if self.title is None else self.title, labels={**kept, **self.set})
 
 
 def is_safe_single_line(text: str) -> bool:
     """Return whether a text is one line, which can neither fake nor hide the text around it."""
-    return not _UNFIT.search(text)
+    return not _UNSAFE_CHAR.search(text)
 
 
 def _check_line(text: str, what: str) -> None:
     if len(text) > _TEXT_CHARS_MAX:
         problem = f"{what} has {len(text):,} characters, and the limit is {_TEXT_CHARS_MAX}"
         raise refuse(Reason.BAD_REQUEST, problem, fix="shorten it")
-    if unfit := _UNFIT.search(text):
-        problem = f"{what} has a line break or a control character (U+{ord(unfit[0]):04X})"
+    if unsafe := _UNSAFE_CHAR.search(text):
+        problem = f"{what} has a line break or a control character (U+{ord(unsafe[0]):04X})"
         raise refuse(Reason.BAD_REQUEST, problem, fix="remove that")
 
 
@@ -103,29 +101,29 @@ def _check_key(key: str) -> None:
 UNLABELLED: Final = TitleAndLabels()
 
 
-def labels_of(entry: messages.InstanceSpec) -> dict[str, str]:
+def labels_of(spec: messages.InstanceSpec) -> dict[str, str]:
     """Return an instance's labels."""
-    return {label.key: label.value for label in entry.labels}
+    return {label.key: label.value for label in spec.labels}
 
 
-def set_title_and_labels(entry: messages.InstanceSpec, labelled: TitleAndLabels) -> None:
+def set_title_and_labels(spec: messages.InstanceSpec, labelled: TitleAndLabels) -> None:
     """Replace an instance's title and labels."""
-    entry.title = labelled.title
-    entry.ClearField("labels")
+    spec.title = labelled.title
+    spec.ClearField("labels")
     for key, value in sorted(labelled.labels.items()):
-        entry.labels.add(key=key, value=value)
+        spec.labels.add(key=key, value=value)
 
 
-def check_entry(entry: messages.InstanceSpec) -> None:
+def check_entry(spec: messages.InstanceSpec) -> None:
     """Refuse a title or labels that no request could have given."""
-    checked = TitleAndLabels(title=entry.title, labels=labels_of(entry))  # raises for a bad title or label
-    if len(checked.labels) != len(entry.labels):
+    checked = TitleAndLabels(title=spec.title, labels=labels_of(spec))  # raises for a bad title or label
+    if len(checked.labels) != len(spec.labels):
         raise refuse(Reason.BAD_REQUEST, "it has a label twice")
 
 
-def list_filter_terms(entry: messages.InstanceSpec) -> list[str]:
+def list_filter_terms(spec: messages.InstanceSpec) -> list[str]:
     """Return every filter that an instance's labels meet: `KEY` and `KEY=VALUE` for each."""
-    return [term for label in entry.labels for term in (label.key, f"{label.key}={label.value}")]
+    return [term for label in spec.labels for term in (label.key, f"{label.key}={label.value}")]
 
 
 def parse_filter(text: str) -> str:

@@ -25,8 +25,8 @@ from bettercompute.vms.states import REBUILD_CANCELLED
 __all__: list[str] = []
 
 # The reason that a host reports if a restore has failed after the old disk was erased.
-_ERASED: Final = "restore-failed"
-_DONE: Final = (messages.INSTANCE_STATE_RUNNING, messages.INSTANCE_STATE_STOPPED)
+_OLD_DISK_ERASED_REASON: Final = "restore-failed"
+_FINISHED_STATES: Final = (messages.INSTANCE_STATE_RUNNING, messages.INSTANCE_STATE_STOPPED)
 # The spec's fields that belong to the system on the root disk.
 _SYSTEM_FIELDS: Final = (
     "from_iso",
@@ -40,7 +40,7 @@ _SYSTEM_FIELDS: Final = (
 def has_lost_old_disk(item: Learned) -> bool:
     """Return whether the host has confirmed that the disk from before a rebuild is replaced or erased."""
     is_replaced = item.rebuilds is not None and item.rebuilds >= item.entry.rebuilds
-    return item.reported in _DONE or is_replaced or item.reason == _ERASED
+    return item.reported in _FINISHED_STATES or is_replaced or item.reason == _OLD_DISK_ERASED_REASON
 
 
 def was_cancelled(item: Learned) -> bool:
@@ -53,6 +53,7 @@ def spec_after_rebuild(item: Learned) -> messages.InstanceSpec:
     spec = messages.InstanceSpec.FromString(item.entry.SerializeToString())
     if snapshots.kept(spec):
         is_off = item.reported == messages.INSTANCE_STATE_STOPPED
+        # If the guest has shut itself down, the newer spec says so, or it would show as `starting`.
         spec = copy_spec_1ms_newer(spec, state=messages.INSTANCE_STATE_STOPPED if is_off else spec.state)
         snapshots.drop_all(spec)
     spec.rebuilding = spec.rebuild_cancelled = False
@@ -81,10 +82,11 @@ def undo(entry: messages.InstanceSpec, *, before: messages.InstanceSpec, asked: 
     `before` need only have the fields of `extract_undo_fields`, and only those are restored.
     """
     entry.image.CopyFrom(before.image)
-    if before.kept_devices != entry.kept_devices:
+    if before.kept_devices != entry.kept_devices:  # the machine type must fit the old devices' chipset again
         entry.machine_type = before.machine_type
     # The files of an imported VM's former cloud-init drive, which stay with the root disk.
     entry.kept_seed_ref = before.kept_seed_ref
+    # A field that still has the value from the rebuild's request was changed by no later request.
     untouched = [name for name in _SYSTEM_FIELDS if asked is None or getattr(entry, name) == getattr(asked, name)]
     restored = FieldMask(paths=[*untouched, "kept_devices"])  # the old disk may need its old devices to boot
     restored.MergeMessage(before, entry, replace_message_field=True, replace_repeated_field=True)
@@ -95,19 +97,22 @@ def undo(entry: messages.InstanceSpec, *, before: messages.InstanceSpec, asked: 
     entry.rebuilds, entry.erases_for = before.rebuilds, before.erases_for
     entry.rebuilding = entry.rebuild_cancelled = False
     if asked is not None:
-        _undo_boot(entry, before, asked)
+        _undo_logins_and_boot(entry, before, asked)
         _undo_volumes(entry, before, asked)
     else:
         for volume in entry.volumes:
-            volume.ClearField("image")
+            volume.ClearField("image")  # at least keep the host from restoring the volumes from the backup
 
 
-def _undo_boot(spec: messages.InstanceSpec, before: messages.InstanceSpec, asked: messages.InstanceSpec) -> None:
+def _undo_logins_and_boot(
+    spec: messages.InstanceSpec, before: messages.InstanceSpec, asked: messages.InstanceSpec
+) -> None:
     """Restore the logins, user data, pending revert and rescue system that the rebuild's request has replaced."""
     spec.ssh_authorized_keys[:] = before.ssh_authorized_keys
     spec.ssh_key_names[:] = before.ssh_key_names
     spec.user_data_ref, spec.hostname = before.user_data_ref, before.hostname
     spec.withheld_user_data_ref = before.withheld_user_data_ref
+    # The rebuild's request has cancelled any pending revert. Resume that, unless its snapshot was removed since.
     if any(snapshot.taken_at_ms == before.revert_to_ms for snapshot in snapshots.kept(spec)):
         spec.revert_to_ms, spec.reverted_at_ms = before.revert_to_ms, before.reverted_at_ms
     # `boots` rises with each request for a restart.
@@ -117,7 +122,8 @@ def _undo_boot(spec: messages.InstanceSpec, before: messages.InstanceSpec, asked
             spec.state = before.state
     spec.ssh_password = before.ssh_password
     has_later_password = spec.password_ref not in ("", asked.password_ref)
-    if not has_later_password and not spec.HasField("rescue_image"):
+    has_later_rescue = spec.HasField("rescue_image")  # the rebuild's request has ended any earlier one
+    if not has_later_password and not has_later_rescue:
         spec.password_ref = before.password_ref
         if before.HasField("rescue_image"):
             spec.rescue_image.CopyFrom(before.rescue_image)

@@ -146,18 +146,18 @@ def read_report(
             is_stale = _is_stale_copy(status, row, rows_by_instance.get(status.instance_id), arrival_key)
             if _claims_instance(status, row, is_stale=is_stale):
                 _check_unclaimed(rows_by_instance.get(status.instance_id), status, node_id=node_id)
-            own_secrets = secret_prefix.format(status.instance_id)
-            spec = _winner(status, row, now_ms=now_ms, secret_prefix=own_secrets, is_restored=is_restored)
+            own_secret_prefix = secret_prefix.format(status.instance_id)
+            spec = _winner(status, row, now_ms=now_ms, secret_prefix=own_secret_prefix, is_restored=is_restored)
             # If the winner is not the database's own object, the database adopts it.
             is_adopted = spec is not live.get(allocation_id)
             if spec is not None and is_adopted:
-                if row is not None and is_stale:
+                if row is not None and is_stale:  # the instance lives elsewhere now, so this copy must stop
                     spec = _set_aside(spec, row.entry)
-                _check_arrival(spec, rows_by_instance.get(spec.instance_id), is_restored=is_restored)
-                _check_proof(status.spec, held.get(spec.instance_id), arrival_key, node_id=node_id)
+                _check_same_instance(spec, rows_by_instance.get(spec.instance_id), is_restored=is_restored)
+                _check_arrival_proof(status.spec, held.get(spec.instance_id), arrival_key, node_id=node_id)
                 used_bytes = _checked_weight(used_bytes, spec, replaced=live.get(allocation_id))
         except Refused as refusal:
-            if not is_deleted:
+            if not is_deleted:  # a deleted instance uses no capacity, so its refusal does not matter
                 refused.append(f"instance {shown(status.instance_id)}: {refusal.message}")
             continue
         if spec is not None:
@@ -226,12 +226,12 @@ def _is_stale_copy(
     )
 
 
-def _set_aside(stale: messages.InstanceSpec, row: messages.InstanceSpec) -> messages.InstanceSpec:
-    """Return the spec that stops a stale copy and keeps its disks, under the id and with the addresses of its row."""
-    spec = handover.aside(stale, instance_id=row.instance_id, name=row.name, now_ms=0)
+def _set_aside(stale: messages.InstanceSpec, placeholder: messages.InstanceSpec) -> messages.InstanceSpec:
+    """Return the spec that stops a stale copy and keeps its disks, with the placeholder's id and addresses."""
+    spec = handover.aside(stale, instance_id=placeholder.instance_id, name=placeholder.name, now_ms=0)
     handover.drop_rebuild(spec)
     spec.ClearField("networks")
-    spec.networks.extend(row.networks)
+    spec.networks.extend(placeholder.networks)
     return spec
 
 
@@ -251,15 +251,20 @@ def _check_unclaimed(row: Held | None, status: messages.InstanceStatus, *, node_
         )
 
 
-def _check_arrival(spec: messages.InstanceSpec, row: Held | None, *, is_restored: bool) -> None:
-    """Refuse a spec that would take over the row of a different instance. A recovery may change the address."""
+def _check_same_instance(spec: messages.InstanceSpec, row: Held | None, *, is_restored: bool) -> None:
+    """Refuse a spec that claims a row which awaits its host, but describes a different instance.
+
+    The IP addresses may differ, because a recovery can change them.
+    """
     if row is not None and row.awaits_host:
         _check_identity(spec, row.entry, has_passed=True, is_restored=is_restored)
         if spec.name != row.entry.name and spec.state != messages.INSTANCE_STATE_DELETED:
             raise _refuse("its spec has another name")
 
 
-def _check_proof(reported: messages.InstanceSpec, row: Held | None, arrival_key: bytes, *, node_id: str) -> None:
+def _check_arrival_proof(
+    reported: messages.InstanceSpec, row: Held | None, arrival_key: bytes, *, node_id: str
+) -> None:
     """Refuse a host's claim to an instance that awaits its host, unless an arrival proves the claim."""
     if row is None or not row.awaits_host or row.node_id == node_id:
         return
@@ -333,15 +338,16 @@ def _check_identity(
     """Refuse a host's newer spec that no forgotten request explains."""
     is_transferred = stored.transferred_at_ms < reported.transferred_at_ms <= reported.changed_at_ms
     # No request changes the runtime, and the name changes only when the allocation passes to another instance.
-    is_same = reported.runtime == stored.runtime and (has_passed or reported.name == stored.name)
+    keeps_runtime_and_name = reported.runtime == stored.runtime and (has_passed or reported.name == stored.name)
     has_other_network = not has_passed and reported.networks != stored.networks
     is_readdressed = stored.addresses_changed_at_ms < reported.addresses_changed_at_ms
     if (
-        not is_same
+        not keeps_runtime_and_name
         or (reported.owner != stored.owner and not is_transferred)
         or (has_other_network and not is_readdressed)
     ):
         raise _refuse("its spec has another name, owner, runtime or network")
+    # A request could explain the rest. But only a restored database can have forgotten one, so any other refuses it.
     if has_other_network and not is_restored:
         options = "".join(f" --address {address}" for address in entries.plain_addresses(reported))
         repeat = f"`better-compute instances change-address {reported.instance_id}{options} --restart`"

@@ -51,7 +51,7 @@ class Plan:
     name: str
     store: str
     minute: int = 120
-    """From midnight."""
+    """The time of day at which its backups begin, in minutes after midnight in `zone`."""
     zone: str = "UTC"
     spread_ms: int = SPREAD_MS
     keep_daily: int = 7
@@ -113,7 +113,7 @@ def check(plan: Plan) -> None:
 def day_of(plan: Plan, at_ms: int) -> date:
     """Return the plan's day that a moment lies in."""
     day = datetime.fromtimestamp(at_ms // 1000, UTC).astimezone(ZoneInfo(plan.zone)).date()
-    return day if _begins_ms(plan, day) <= at_ms else day - timedelta(days=1)
+    return day if _day_begins_ms(plan, day) <= at_ms else day - timedelta(days=1)
 
 
 def next_due_ms(plan: Plan, instance_id: str, *, after_ms: int) -> int:
@@ -121,7 +121,7 @@ def next_due_ms(plan: Plan, instance_id: str, *, after_ms: int) -> int:
     hashed_id = int.from_bytes(hashlib.sha256(instance_id.encode()).digest()[:8])
     offset_ms = plan.spread_ms * hashed_id // 2**64  # `hashed_id / 2**64` is a fraction from 0 to 1
     day = day_of(plan, after_ms)
-    while (due_ms := _begins_ms(plan, day) + offset_ms) <= after_ms:
+    while (due_ms := _day_begins_ms(plan, day) + offset_ms) <= after_ms:
         day += timedelta(days=1)
     return due_ms
 
@@ -133,11 +133,12 @@ def surplus(plan: Plan, made: Sequence[Made]) -> list[str]:
     nothing. A damaged backup never displaces a good one, and is kept as long as it would be if it were good.
     """
     newest_first = sorted(made, key=lambda backup: backup.asked_at_ms, reverse=True)
-    kept = _kept(plan, newest_first) | _kept(plan, [backup for backup in newest_first if not backup.is_damaged])
+    good_ones = [backup for backup in newest_first if not backup.is_damaged]
+    kept = _names_to_keep(plan, newest_first) | _names_to_keep(plan, good_ones)
     return [backup.name for backup in newest_first if backup.name not in kept]
 
 
-def _kept(plan: Plan, newest_first: Sequence[Made]) -> set[str]:
+def _names_to_keep(plan: Plan, newest_first: Sequence[Made]) -> set[str]:
     days = [(day_of(plan, backup.asked_at_ms), backup.name) for backup in newest_first]
     # For each kind of period: how many backups to keep, and a function that maps a day to its period.
     periods: list[tuple[int, Callable[[date], object]]] = [
@@ -147,14 +148,14 @@ def _kept(plan: Plan, newest_first: Sequence[Made]) -> set[str]:
     ]
     kept = set[str]()
     for count, period_of in periods:
-        newest: dict[object, str] = {}
+        newest_by_period: dict[object, str] = {}  # the latest period comes first
         for day, name in days:
-            newest.setdefault(period_of(day), name)
-        kept.update(list(newest.values())[:count])
+            newest_by_period.setdefault(period_of(day), name)
+        kept.update(list(newest_by_period.values())[:count])
     return kept
 
 
-def _begins_ms(plan: Plan, day: date) -> int:
+def _day_begins_ms(plan: Plan, day: date) -> int:
     """Return when a plan's day begins. A skipped time moves an hour later, and a repeated time uses its first."""
     return 1000 * int(datetime.combine(day, time(*divmod(plan.minute, 60)), ZoneInfo(plan.zone)).timestamp())
 

@@ -55,6 +55,7 @@ class Copy:
     command_id: str = ""
     """Empty: no command has been made yet."""
     tries: int = 0
+    """How many commands were made for it."""
     sha256: str = ""
     """In hex, as the host has signed it; for a streamed copy, the manifest's hash. Empty: the copy is not finished."""
     format: str = ""
@@ -165,8 +166,8 @@ def next_step(copies: Sequence[Copy], upload: Upload | None) -> Step:
 
 def _while_open(copy: Copy, upload: Upload) -> Step:
     """Wait for a command that has not ended, unless it was sent too often or is overdue."""
-    # `tries` counts the commands including the current one, and `sends` counts that one again.
-    if copy.tries - 1 + upload.sends > TRIES_MAX:
+    earlier_commands = copy.tries - 1  # `tries` includes the current command
+    if earlier_commands + upload.sends > TRIES_MAX:
         return _failed(copy, JOURNAL_LOST, _LOST_EACH_TIME)
     return _failed(copy, "no-answer", "the host has not answered in time") if upload.overdue else None
 
@@ -175,7 +176,9 @@ def _after_success(copy: Copy, upload: Upload) -> Step:
     """Keep a copy only if its host has signed a result that fits the command."""
     result = upload.signed
     if result is None:
-        return _failed(copy, "not-attested", "the host's signature on the result is missing") if upload.judged else None
+        if not upload.judged:  # the signature may still be verified, so wait
+            return None
+        return _failed(copy, "not-attested", "the host's signature on the result is missing")
     if (
         result.url != copy.url
         or len(result.sha256) != SHA256_BYTES

@@ -47,10 +47,10 @@ NO_OPEN_DISK_MESSAGE: Final = "it was offline, and had no disk open"
 WAIT_FOR_FORCED_FENCE: Final = Wait(
     "forced", "the forced fence is asked for; with approvers, see `better-compute approvals list`"
 )
-_RESTORED: Final = Wait(RESTORED, "the database was restored: run `better-compute pools scan` for each pool")
-_MIGRATING: Final = Wait("migrating", "a migration or a failover from or to the host has to end first")
-_NOT_CLEARED: Final = Wait("not-cleared", "the host has not confirmed yet that its pooled VMs are off")
-_SETTLING: Final = Wait(
+_WAIT_FOR_POOL_SCAN: Final = Wait(RESTORED, "the database was restored: run `better-compute pools scan` for each pool")
+_WAIT_FOR_MIGRATION: Final = Wait("migrating", "a migration or a failover from or to the host has to end first")
+_WAIT_FOR_HOST_TO_CLEAR: Final = Wait("not-cleared", "the host has not confirmed yet that its pooled VMs are off")
+_WAIT_FOR_LAST_WRITES: Final = Wait(
     "cleared", "the host has confirmed that its pooled VMs are off; the fence is lifted 2 min later"
 )
 
@@ -234,7 +234,7 @@ Step: TypeAlias = SendAgentRequest | SetFenced | SetLifted | Reopen | Finish | W
 def next_step(facts: Facts) -> Step:
     """Return the next step."""
     if facts.is_restored:
-        return _RESTORED
+        return _WAIT_FOR_POOL_SCAN
     last_request, stages = facts.asked, dict(facts.stages)
     # First record the agent's last answer.
     if last_request is not None and (stage := stages.get(last_request.pool)) is not None:
@@ -242,14 +242,15 @@ def next_step(facts: Facts) -> Step:
             return SetFenced(last_request.pool)
         if last_request.answer is Answer.LIFTED:
             was_fenced = stage is not Stage.LOOKING  # otherwise this answers a withdrawal
-            return _MIGRATING if facts.is_migrating and was_fenced else SetLifted(last_request.pool)
+            return _WAIT_FOR_MIGRATION if facts.is_migrating and was_fenced else SetLifted(last_request.pool)
+    # The host came back, so the fence was withdrawn, and now it is offline again. A closed number cannot fence.
     if facts.has_withdrawn and facts.is_wanted and facts.cleared_ms_ago is None:
         return Reopen()
     if not stages:
         return Finish()
     # Ceph refuses an IP address in all pools of its cluster, so no pool's fence is lifted while another may be set.
     looking = [pool for pool, stage in facts.stages if stage is Stage.LOOKING]
-    step = _fence(facts, looking) if looking else _lift(facts)
+    step = _step_towards_fencing(facts, looking) if looking else _step_towards_lifting(facts)
     if isinstance(step, SendAgentRequest) and not _is_due(facts, step):
         return None
     return step
@@ -271,17 +272,25 @@ def needs_time_to_isolate_guests(data: FenceData, *, now_ms: int, offline_since_
     `isolates`: the host reports that it takes its guests off the network by itself once it has lost both Ceph and
     its gateway.
     """
-    # A forced fence without an answer may have been set.
-    if not (data.forced_by or data.force_failed_at_ms) or data.cleared_at_ms is not None:
+    may_be_forced = data.forced_by or data.force_failed_at_ms  # a request that failed may still have set the fence
+    if not may_be_forced or data.cleared_at_ms is not None:
         return False
     # A host of 0.4.0 may take a minute to notice that it is offline, and counts only from then.
     noticed_at_ms = 0 if isolates or offline_since_ms is None else offline_since_ms + EVICTION_MS
-    return now_ms - max(data.fenced_at_ms or now_ms, noticed_at_ms) < EVICTION_MS
+    eviction_began_at_ms = max(data.fenced_at_ms or now_ms, noticed_at_ms)
+    return now_ms - eviction_began_at_ms < EVICTION_MS
 
 
 def restart_blocker_of(reason: str) -> RestartBlocker | None:
     """Return the `RestartBlocker` for the reason why a fence waits. None: the fence is making progress."""
-    if reason in ("", Answer.WAITING, Answer.FENCED, Answer.LIFTED, _NOT_CLEARED.reason, _SETTLING.reason):
+    if reason in (
+        "",
+        Answer.WAITING,
+        Answer.FENCED,
+        Answer.LIFTED,
+        _WAIT_FOR_HOST_TO_CLEAR.reason,
+        _WAIT_FOR_LAST_WRITES.reason,
+    ):
         return None
     if reason == WAIT_FOR_FORCED_FENCE.reason:
         return RestartBlocker.APPROVAL
@@ -301,7 +310,7 @@ def find_reason_to_delay_fence(
     if rebooting_ms is not None and rebooting_ms < REBOOT_MS:
         return Wait(RestartBlocker.REBOOTING, "the host was asked to reboot, and gets 15 minutes for that")
     for name, offline, hosts in pools:
-        if offline > 1 and offline * 3 > hosts:
+        if offline > 1 and offline * 3 > hosts:  # several, and more than a third
             problem = f"{offline} of the {hosts} hosts of pool {name} are offline, which suggests a network failure"
             return Wait(
                 RestartBlocker.MANY_OFFLINE, f"{problem}: `better-compute capacity lost` fences a host that is dead"
@@ -309,10 +318,10 @@ def find_reason_to_delay_fence(
     return None
 
 
-def _fence(facts: Facts, looking: Sequence[str]) -> SendAgentRequest | Wait:
+def _step_towards_fencing(facts: Facts, looking: Sequence[str]) -> SendAgentRequest | Wait:
     """Return the step while the pools `looking` are not fenced yet: withdraw, force, wait, or look again."""
     # Finish a withdrawal even if the fence is wanted again, or approvers would sign a number that is about to close.
-    is_withdrawing = facts.asked == LastAgentRequest(looking[0], Request.WITHDRAW)
+    is_withdrawing = facts.asked == LastAgentRequest(looking[0], Request.WITHDRAW, answer=None)  # no answer yet
     if not facts.is_wanted or is_withdrawing:
         return SendAgentRequest(looking[0], Request.WITHDRAW)
     if facts.is_forced and not facts.is_forcing:
@@ -333,16 +342,16 @@ def _fence(facts: Facts, looking: Sequence[str]) -> SendAgentRequest | Wait:
     return SendAgentRequest(looking[next_index], Request.LOOK)
 
 
-def _lift(facts: Facts) -> SendAgentRequest | Wait:
+def _step_towards_lifting(facts: Facts) -> SendAgentRequest | Wait:
     """Lift the first pool's fence once the host has confirmed that its VMs are off, and their last writes are over."""
     pool, stage = facts.stages[0]
-    if stage is Stage.FENCED:
+    if stage is Stage.FENCED:  # otherwise it is `LIFTING`: these checks have passed, and the request is only repeated
         if facts.cleared_ms_ago is None:
-            return _NOT_CLEARED
+            return _WAIT_FOR_HOST_TO_CLEAR
         if facts.cleared_ms_ago < LIFT_AFTER_MS:
-            return _SETTLING
+            return _WAIT_FOR_LAST_WRITES
         if facts.is_migrating:
-            return _MIGRATING
+            return _WAIT_FOR_MIGRATION
     return SendAgentRequest(pool, Request.LIFT)
 
 

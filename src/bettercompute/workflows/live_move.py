@@ -140,7 +140,8 @@ def next_step(facts: Facts, words: Words) -> Step:
     if isinstance(facts.verdict, Wait) and facts.verdict.reason == RESTORED:
         return None  # after a restore, the migration is on hold until it is resumed
     # Until a host has reported, the rows may be those of a restored database. A new spec would overrule both hosts.
-    if not (facts.cancelled_by or any(side.is_present or side.is_lost for side in (facts.source, facts.target))):
+    awaits_both_hosts = not any(side.is_present or side.is_lost for side in (facts.source, facts.target))
+    if awaits_both_hosts and not facts.cancelled_by:
         return None
     step = _step_in_phase(facts, words)
     # After a database restore, a host that is outdated (not heard from since) may know that the guest has left after
@@ -153,17 +154,20 @@ def next_step(facts: Facts, words: Words) -> Step:
 def _step_in_phase(facts: Facts, reports: Words) -> Step:
     """Return the step for the case that the rows are up to date."""
     if facts.phase is Phase.PREPARING:
-        return _preparing(facts)
+        return _step_while_preparing(facts)
     if reports.has_given_up:
-        return _given_up(facts)
+        return _after_giving_up(facts)
     # After `Withdraw`, the rules of `COPYING` still apply, because the old host may have released the guest already.
-    return _starting(facts, reports) if facts.phase is Phase.STARTING else _copying(facts, reports)
+    return (
+        _step_while_starting(facts, reports) if facts.phase is Phase.STARTING else _step_while_copying(facts, reports)
+    )
 
 
-def _preparing(facts: Facts) -> Step:
+def _step_while_preparing(facts: Facts) -> Step:
     """Wait for the new host and its keys, and until the old host has confirmed the last change."""
-    needs_no_keys = not facts.shares_disks  # the keys are the new host's Ceph credentials
-    step = move.next_step_while_preparing(replace(facts, has_keys=facts.has_keys or needs_no_keys))
+    # The keys are the new host's Ceph credentials, which only shared disks need.
+    keys_are_ready = facts.has_keys or not facts.shares_disks
+    step = move.next_step_while_preparing(replace(facts, has_keys=keys_are_ready))
     source, target = facts.source, facts.target
     is_overdue = facts.preparing_ms > WAIT_TIMEOUT_MS
     if isinstance(step, Abandon):
@@ -171,7 +175,7 @@ def _preparing(facts: Facts) -> Step:
         return GiveUp(step.message, step.reason) if step.reason in (_HOST_AWAY, "no-room") else step
     if source.state in (State.STOPPING, State.STOPPED) and source.is_present:
         return Abandon(CANCELLED, "the instance was stopped", keep=False)
-    if step is None:
+    if step is None:  # a host or the keys are still missing
         if is_overdue and source.is_present and not target.is_present:
             return GiveUp(f"on {target.node_id}: it has not come back within 5 minutes", _HOST_AWAY)
         return None
@@ -190,7 +194,7 @@ def _is_escaping_full_disk(facts: Facts) -> bool:
     return is_only_paused(facts.source.state, reason=facts.source.reason) and not facts.shares_disks
 
 
-def _copying(facts: Facts, reports: Words) -> Step:
+def _step_while_copying(facts: Facts, reports: Words) -> Step:
     """Follow the hosts' decision: switch if the guest was released, and end the attempt if it was kept."""
     source, target = facts.source, facts.target
     has_received = reports.target.stage == messages.LIVE_MOVE_STAGE_RECEIVED
@@ -199,7 +203,8 @@ def _copying(facts: Facts, reports: Words) -> Step:
     if reports.is_released:
         # The instance may have arrived and been deleted since the backup of a restored database. The database relearns
         # that only from the old host's report, and a switch before then would undo the deletion.
-        return None if reports.is_deleted_there and not (source.is_present or source.is_lost) else Switch()
+        awaits_source = not (source.is_present or source.is_lost)
+        return None if reports.is_deleted_there and awaits_source else Switch()
     has_source_reported_loss = source.state is State.LOST and not source.is_declared_lost
     if facts.shares_disks and (source.is_fenced or has_source_reported_loss):
         # The old host may have kept the guest and written on before it failed, so the paused copy must never resume.
@@ -207,7 +212,7 @@ def _copying(facts: Facts, reports: Words) -> Step:
     if (step := _after_kept_or_dropped(facts, reports)) is not None:
         return step
     if (source.is_lost or source.state is State.LOST) and not facts.shares_disks:
-        return _source_lost(facts, reports)
+        return _after_source_lost(facts, reports)
     if reports.is_withdrawn and reports.source_knows and reports.source.stage == messages.LIVE_MOVE_STAGE_UNSPECIFIED:
         # The withdrawal reached the old host before it began to send, so it will never report `KEPT`.
         problem = "the old host had not begun"
@@ -237,12 +242,12 @@ def _after_kept_or_dropped(facts: Facts, reports: Words) -> GiveUp | Abandon | N
     return None
 
 
-def _source_lost(facts: Facts, reports: Words) -> Step:
+def _after_source_lost(facts: Facts, reports: Words) -> Step:
     """The old host is lost with its local disks. The guest survives only if the new host has received all of it."""
     source, target = facts.source, facts.target
     if reports.target.stage == messages.LIVE_MOVE_STAGE_RECEIVED:
         return Switch()
-    # The new host may have the only copy, and not have said so yet.
+    # The new host may have the only copy, and not have said so yet. So end only once it is lost, or has failed.
     has_stopped_receiving = target.is_present and reports.target.stage != messages.LIVE_MOVE_STAGE_RECEIVING
     if target.is_lost or has_stopped_receiving:
         return Abandon("lost", f"the old host {source.node_id} is lost", keep=True)
@@ -263,7 +268,7 @@ def _after_target_deleted(facts: Facts) -> Step:
     return Abandon("lost", f"the old host {source.node_id} has lost the guest", keep=False)
 
 
-def _given_up(facts: Facts) -> Step:
+def _after_giving_up(facts: Facts) -> Step:
     """After `GiveUp`, start over once the new host is freed. Abandon if another host would not help."""
     if facts.source.is_lost:
         return Abandon("lost", f"the old host {facts.source.node_id} is lost", keep=False)
@@ -271,8 +276,10 @@ def _given_up(facts: Facts) -> Step:
     withdrawal = _reason_to_withdraw(facts)
     # Trouble with the host that was given up does not end the migration, unless that host is offline and so cannot
     # confirm that it has deleted its copy.
-    if withdrawal and not (withdrawal.is_refusal or (is_target_freed and withdrawal.reason == _HOST_AWAY)):
-        return Abandon(withdrawal.reason, withdrawal.message, keep=False)
+    if withdrawal:
+        concerns_only_target = withdrawal.is_refusal or (is_target_freed and withdrawal.reason == _HOST_AWAY)
+        if not concerns_only_target:
+            return Abandon(withdrawal.reason, withdrawal.message, keep=False)
     # `STARTING`: the old host has yet to confirm the spec that ends this attempt.
     return StartOver() if is_target_freed and facts.source.state is not State.STARTING else None
 
@@ -298,16 +305,13 @@ def _reason_to_withdraw(facts: Facts) -> Withdraw | None:
     return None
 
 
-def _starting(facts: Facts, reports: Words) -> Step:
+def _step_while_starting(facts: Facts, reports: Words) -> Step:
     """After the switch, clean up once the new host has confirmed the guest. There is no way back to the old host."""
     target = facts.target
     if target.is_fenced:
         return move.abandon_for_fenced_host(target)
-    has_arrived = is_paused(target.state, reason=target.reason) or target.state in (
-        State.RUNNING,
-        State.OFF,
-        State.STOPPED,
-    )
+    is_guest_paused = is_paused(target.state, reason=target.reason)  # by a full disk, for example
+    has_arrived = is_guest_paused or target.state in (State.RUNNING, State.OFF, State.STOPPED)
     if has_arrived and target.is_present:
         return LeaveOld() if reports.is_overruled else Clean()
     if reports.target.stage == messages.LIVE_MOVE_STAGE_DROPPED and not facts.shares_disks:

@@ -254,8 +254,8 @@ def next_step(facts: Facts) -> Step:
     phase = facts.phase
     if phase is Phase.CLEANING:
         # The delete is in the old host's spec, so a host that is offline now carries it out when it returns.
-        has_ended = facts.source.state in (None, State.DELETED)
-        return Finish() if has_ended or not facts.source.is_present or facts.cancelled_by else None
+        is_source_deleted = facts.source.state in (None, State.DELETED)
+        return Finish() if is_source_deleted or not facts.source.is_present or facts.cancelled_by else None
     if facts.is_overtaken:
         return Abandon(OVERTAKEN, "the database was restored, and the hosts know how the migration went on", keep=True)
     side_with_instance = facts.target if phase is Phase.STARTING else facts.source
@@ -291,11 +291,11 @@ def _step_in_phase(facts: Facts) -> Step:
         case Phase.PREPARING:
             return next_step_while_preparing(facts)
         case Phase.RETURNING:
-            return _returning(facts)
+            return _step_while_returning(facts)
         case Phase.STARTING:
-            return _starting(facts)
+            return _step_while_starting(facts)
         case _:  # STOPPING, COPYING and ARRIVING
-            return _reason_to_turn_back(facts) or _before_switch(facts)
+            return _reason_to_turn_back(facts) or _step_before_switch(facts)
 
 
 def next_step_while_preparing(facts: Facts) -> Proceed | Abandon | None:
@@ -332,11 +332,11 @@ def _reason_to_turn_back(facts: Facts) -> TurnBack | None:
     """Return the first reason to give up a migration before its switch. None: go on, or wait."""
     source, target = facts.source, facts.target
     if facts.cancelled_by:
-        return _cancelled(facts)
+        return _roll_back_for_cancel(facts)
     if source.is_fenced:
         return TurnBack(FENCED, abandon_for_fenced_host(source).message)
     verdict = facts.verdict
-    is_source_revoked = isinstance(verdict, Cancel) and verdict.node_id == source.node_id
+    is_source_revoked = isinstance(verdict, Cancel) and verdict.node_id == source.node_id  # or replaced
     is_source_given_up = source.is_lost or is_source_revoked
     # Turning back writes a new spec for the old host. If the rows were restored, that host may know that the instance
     # has left it. So the reasons below wait until it has answered the stop, unless no answer is to be expected.
@@ -355,9 +355,9 @@ def _reason_to_turn_back(facts: Facts) -> TurnBack | None:
     if facts.phase is not Phase.ARRIVING:
         # `FAILED` in `PREPARING` is from before the migration, and such a guest may well run on the new host.
         has_failed = source.state is State.LOST or (source.state is State.FAILED and facts.phase is not Phase.PREPARING)
-        return _failure(source, "the old host") if has_failed else None
+        return _roll_back_for_failure(source, "the old host") if has_failed else None
     if target.state in (*_GONE, State.FAILED, State.LOST):
-        return _failure(target, "the new host")
+        return _roll_back_for_failure(target, "the new host")
     if target.state is State.STOPPED and not target.made:  # it has confirmed the stopped copy, but made no disks
         return TurnBack(
             "unsupported", f"the bcd of {target.node_id} is too old to take a migrated instance: upgrade it"
@@ -365,7 +365,7 @@ def _reason_to_turn_back(facts: Facts) -> TurnBack | None:
     return None
 
 
-def _before_switch(facts: Facts) -> Step:
+def _step_before_switch(facts: Facts) -> Step:
     """Once the old host has confirmed that the guest is off, copy the disks. Switch when the new host has them."""
     source, target = facts.source, facts.target
     is_source_off = source.state is State.STOPPED and source.is_present
@@ -382,7 +382,7 @@ def _before_switch(facts: Facts) -> Step:
     return Switch() if target.is_present else None
 
 
-def _starting(facts: Facts) -> Step:
+def _step_while_starting(facts: Facts) -> Step:
     """After the switch, clean up once the new host has confirmed the instance. Turn back if it cannot start there."""
     source, target = facts.source, facts.target
     if target.is_fenced:  # the guest may have written there, so do not return to old local disks; only keep them
@@ -397,10 +397,11 @@ def _starting(facts: Facts) -> Step:
     if facts.has_newer_disks:
         # The guest has run there, and has crashed since or its host is offline. A rollback would lose its writes.
         return _stay_on_target(target) if target.state is State.FAILED else None
+    # As far as is known, a rollback loses no writes. It follows a failure on the new host, or a cancel.
     if target.state in (State.FAILED, State.LOST) and (target.is_present or target.is_lost):
-        step = _failure(target, "the new host")
+        step = _roll_back_for_failure(target, "the new host")
     elif facts.cancelled_by:
-        step = _cancelled(facts)
+        step = _roll_back_for_cancel(facts)
     else:
         return None
     if source.state in (*_GONE, State.LOST) or source.is_fenced:  # there is nothing to turn back to
@@ -409,7 +410,7 @@ def _starting(facts: Facts) -> Step:
     return step
 
 
-def _returning(facts: Facts) -> Step:
+def _step_while_returning(facts: Facts) -> Step:
     """Resume on the old host once the new one cannot run the guest, and decide whether to keep the new disks."""
     source, target = facts.source, facts.target
     is_target_stopped = target.state in (None, State.STOPPED, State.LOST, State.DELETED) and not target.is_declared_lost
@@ -421,7 +422,8 @@ def _returning(facts: Facts) -> Step:
         # The new host got the instance and has not confirmed the stop, as when it went offline just after the switch.
         # It may run the guest, so wait. If it stays away, shared disks need a fence, and local ones an operator's
         # --host-is-off, because declaring the host lost does not prove that it is off.
-        needs_operator = target.away_ms > _CONFIRMATION_MS_MAX if facts.shares_disks else target.is_declared_lost
+        is_overdue = target.away_ms > _CONFIRMATION_MS_MAX
+        needs_operator = is_overdue if facts.shares_disks else target.is_declared_lost
         return AlertGuestMayRunOnTarget() if needs_operator else None
     if facts.shares_disks:  # the new allocation has no disks of its own to keep
         return Resume(keep=False)
@@ -442,16 +444,16 @@ def _returning(facts: Facts) -> Step:
 
 def _stay_on_target(target: Side) -> Abandon:
     """End the migration of a guest that has failed after it ran on the new host, and keep its old disks."""
-    failure = _failure(target, "the new host")
+    failure = _roll_back_for_failure(target, "the new host")
     why = f"the VM stays on {target.node_id}, because it has run there, and its old disks lack what it has written"
     return Abandon(failure.reason, f"{failure.message}; {why}", keep=True)
 
 
-def _cancelled(facts: Facts) -> TurnBack:
+def _roll_back_for_cancel(facts: Facts) -> TurnBack:
     return TurnBack(CANCELLED, f"{facts.cancelled_by} has cancelled the migration")
 
 
-def _failure(side: Side, role: str) -> TurnBack:
+def _roll_back_for_failure(side: Side, role: str) -> TurnBack:
     """Return the rollback for a failed or lost allocation. `role` is "the old host" or "the new host"."""
     why = side.message or side.reason or "its disks are gone"
     return TurnBack(side.reason or "lost", f"on {role} {side.node_id}: {why}")

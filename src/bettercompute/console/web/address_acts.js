@@ -15,7 +15,7 @@ import { shellLine } from "./run_request.js";
 /** @typedef {import("./instance_dialog.js").Detail} Detail */
 
 const ADMIN = { needs: "admin", unscoped: true };
-const STATES = new Map(Object.entries({
+const STATE_LABELS = new Map(Object.entries({
   blocking: "Applying",
   blocked: "Null-routed",
   failed: "Failed",
@@ -23,6 +23,12 @@ const STATES = new Map(Object.entries({
   unblocking: "Lifting",
   unblocked: "Lifted",
 }));
+
+/** States such as `blocking` still wait for a host. @param {string} state */
+function toneOf(state) {
+  if (state.endsWith("ing")) return "busy";
+  return state === "unblocked" ? "plain" : "bad";
+}
 
 /** @param {string} prefix */
 const addressOf = (prefix) => prefix.split("/")[0];
@@ -51,13 +57,14 @@ export function nullRoutesPanel() {
     table(blocks, "prefix", {
       "IP address": ({ prefix }) => addressName(prefix),
       Status: ({ state, message }) => [
-        badge(state.endsWith("ing") ? "busy" : state === "unblocked" ? "plain" : "bad", STATES.get(state) ?? state),
+        badge(toneOf(state), STATE_LABELS.get(state) ?? state),
         message && quiet(withCode(message)),
       ],
       VM: ({ instance_id, instance_name }) =>
         instance_id && h("a", { class: "link", href: `/console/instances/${instance_id}` }, instance_name),
       Reason: ({ reason }) => reason,
       By: ({ blocked_by }) => blocked_by,
+      // A null route that was lifted has no `since`.
       Until: ({ since, until }) => since && (time(until) ?? "Lifted by hand"),
       "": ({ since, prefix }) => since && liftButton(prefix),
     }),
@@ -66,7 +73,7 @@ export function nullRoutesPanel() {
 
 /** @param {string} knownAddress the IP address, or "" to ask for one */
 function blockDialog(knownAddress) {
-  const values = { address: knownAddress, reason: "", lasts: "" };
+  const values = { address: knownAddress, reason: "", duration: "" };
   formDialog(`Null-route ${knownAddress || "an IP address"}`, {
     button: "Null-route",
     content: () => [
@@ -78,16 +85,16 @@ function blockDialog(knownAddress) {
       ),
       !knownAddress && field("IP address", values, "address", { required: true }),
       field("Reason", values, "reason", { required: true, placeholder: "The customer sees it" }),
-      field("Duration", values, "lasts", { placeholder: "e.g. 2h; empty: until it is lifted" }),
+      field("Duration", values, "duration", { placeholder: "e.g. 2h; empty: until it is lifted" }),
     ],
     command() {
-      const { address = "ADDRESS", reason = "REASON", lasts } = nonEmpty(values);
-      const options = ["--why", reason, ...lasts ? ["--for", lasts] : []];
+      const { address = "ADDRESS", reason = "REASON", duration } = nonEmpty(values);
+      const options = ["--why", reason, ...duration ? ["--for", duration] : []];
       return shellLine(["better-compute", "addresses", "block", address, ...options]);
     },
     submit(key) {
-      const { lasts, ...body } = nonEmpty(values);
-      const duration_ms = parseDuration_ms(lasts);
+      const { duration, ...body } = nonEmpty(values);
+      const duration_ms = parseDuration_ms(duration);
       return callApi("/v1/address-blocks", { method: "POST", body: { ...body, duration_ms }, key });
     },
   });
@@ -104,7 +111,8 @@ const unblockDialog = (address) =>
 
 /** @param {Detail} instance @param {string} former */
 function replaceDialog(instance, former) {
-  const values = { address: "", retire: false, why: "" }, version = former.includes(":") ? 6 : 4;
+  const values = { address: "", retire: false, why: "" };
+  const version = former.includes(":") ? 6 : 4;
   const restart = instance.state !== "stopped";
   actionDialog(instance, "change-address", {
     title: `Replace ${former} of ${wording.nameOf(instance)}`,
@@ -121,6 +129,7 @@ function replaceDialog(instance, former) {
       reasonField(values),
     ],
     body: () => ({
+      // `next_versions` asks for the next free address of that IP version.
       ...values.address.trim() ? { addresses: [values.address.trim()] } : { next_versions: [version] },
       ...nonEmpty({ restart, retire: values.retire }),
     }),

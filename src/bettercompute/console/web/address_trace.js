@@ -27,24 +27,26 @@ const MAIL_TIME = /^(?:\w{3}, )?\d\d? [a-z]{3} \d{4} \d\d:\d\d(?::\d\d)? (?:UTC|
 /** The report in a text that begins with a whole IP address, or null. @param {string} text @returns {Report | null} */
 export function parseReport(text) {
   // Reports write `[.]`, so that mail programs make no link.
-  const [first, ...rest] = text.trim().replaceAll("[.]", ".").split(/\s+/), time = rest.join(" ");
-  const ipv4 = IPV4.exec(first);
+  const [addressAndPort, ...timeWords] = text.trim().replaceAll("[.]", ".").split(/\s+/);
+  const time = timeWords.join(" ");
+  const ipv4 = IPV4.exec(addressAndPort);
   if (ipv4) return { address: ipv4[1], port: ipv4[2] ?? "", time };
-  const [, bracketed, port = "", bare] = IPV6.exec(first) ?? [], address = bracketed ?? bare;
-  return address && URL.canParse(`http://[${address}]`) ? { address, port, time } : null;
+  const [, bracketed, port = "", bare] = IPV6.exec(addressAndPort) ?? [];
+  const address = bracketed ?? bare;
+  const isValidIpv6 = address && URL.canParse(`http://[${address}]`);
+  return isValidIpv6 ? { address, port, time } : null;
 }
 
 /** A time without a zone is in the page's. Forms that browsers would guess at are refused, because a wrong hour names
  * the wrong customer. @param {string} text */
 export function parseReportTime(text) {
   const [, day, time, zone] = ISO_TIME.exec(text) ?? [];
+  // `Date.parse` needs the zone as `Z` or `+01:00`, and would take February 30 for a day in March.
   const offset = zone?.replace(/^(utc|gmt|z)$/i, "Z").replace(/^([+-]\d\d):?/, "$1:");
   const isValidDay = day && new Date(day).toJSON()?.startsWith(day);
-  const at = isValidDay
-    ? (zone ? Date.parse(`${day}T${time}${offset}`) : parseWallClock(`${day}T${time}`))
-    : MAIL_TIME.test(text)
-    ? Date.parse(text)
-    : NaN;
+  let at = NaN;
+  if (isValidDay) at = zone ? Date.parse(`${day}T${time}${offset}`) : parseWallClock(`${day}T${time}`);
+  else if (MAIL_TIME.test(text)) at = Date.parse(text);
   if (Number.isNaN(at)) {
     throw new Error(`“${text}” is not a time. Write it like 2026-12-24 14:30 UTC, or 2026-12-24 15:30 +01:00.`);
   }
@@ -76,8 +78,10 @@ const isNullRouted = ({ instance, prefix }) =>
 /** @param {Use} use */
 export function useRow(use) {
   const { instance, instance_id, instance_name, owner, since, until, node_id } = use;
-  const href = `/console/instances/${instance_id}`, wasTransferred = instance && instance.owner !== owner;
-  const name = h("b", null, !wasTransferred && instance?.title || instance_name);
+  const href = `/console/instances/${instance_id}`;
+  const wasTransferred = instance && instance.owner !== owner;
+  const title = wasTransferred ? "" : instance?.title; // after a transfer, the title is another customer's
+  const name = h("b", null, title || instance_name);
   return h(
     "li",
     { class: "use" },

@@ -18,7 +18,7 @@ const WRITE_TIMEOUT_MS = 60_000;
 export const RETRY_MS = 2_000;
 // The API has not begun a request that it answers with 429, so even a write can be repeated.
 const BUSY_TRIES_MAX = 4;
-// What is read less often than this is not meant to be live.
+// A path that is read at least this often counts as live, so the page's status may show the age of its answer.
 const FOLLOWED_MS = 5_000;
 
 /** Dispatches `change` when the page must be drawn again, `acted` when it has changed something through the API, and
@@ -35,7 +35,7 @@ export const session = {
   },
 };
 
-/** The portal rewords what the API says. */
+/** The portal replaces `ofFailure`, to reword the API's errors for customers. */
 export const phrasing = { ofFailure: (/** @type {string} */ detail) => detail };
 
 /** The API's own refusal has a status. Without an answer it is 0. */
@@ -74,7 +74,8 @@ export async function callApi(path, { method = "GET", body, token = session.toke
         body: body === undefined ? undefined : JSON.stringify(body),
         signal,
       });
-      if (answer.status !== 429 || !answer.headers.has("retry-after") || tries === BUSY_TRIES_MAX) break;
+      const isBusy = answer.status === 429 && answer.headers.has("retry-after");
+      if (!isBusy || tries === BUSY_TRIES_MAX) break;
       await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
     }
     onAge?.(1_000 * Number(answer.headers.get("age")));
@@ -90,7 +91,8 @@ export async function callApi(path, { method = "GET", body, token = session.toke
   throw new Failure(problem.detail ?? `${SERVICE} answered with HTTP ${answer.status}.`, answer.status, problem.code);
 }
 
-/** @typedef {{value: any, failure: Failure | null, asked_ms: number, used_ms: number, asking: boolean, freshness: Freshness}} Reading */
+/** The cached answer for one path. `asked_ms` is when it was last requested, and `used_ms` when a view last read it.
+ * @typedef {{value: any, failure: Failure | null, asked_ms: number, used_ms: number, asking: boolean, freshness: Freshness}} Reading */
 /** @type {Map<string, Reading>} */
 const readings = new Map();
 const UNUSED_MS = 60_000;
@@ -141,6 +143,7 @@ async function refresh(path, reading) {
     reading.failure = /** @type {Failure} */ (failure);
     // What is gone, or no longer within the token's scope, must not stay on the page.
     if ([403, 404].includes(reading.failure.status)) reading.value = undefined;
+    // A refusal that leaves no old value on the page is an up-to-date answer. Otherwise the page is getting stale.
     if (reading.failure.isRefusal && reading.value === undefined) reading.freshness.answered();
     else reading.freshness.failed(reading.failure);
   }
@@ -148,7 +151,7 @@ async function refresh(path, reading) {
   pageEvents.dispatchEvent(new Event("change"));
 }
 
-/** Read everything again at once, after an act. */
+/** Read everything again at once, after the user has changed something. */
 export function rereadAll() {
   noteActivity();
   for (const reading of readings.values()) reading.asked_ms = -Infinity;

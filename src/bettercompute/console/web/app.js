@@ -33,7 +33,9 @@ export const signedIn = {
 };
 
 /** @type {App} */ let app;
-let isDrawQueued = false, firstTokenName = "";
+let isDrawQueued = false;
+/** The name of the first API token that was signed in since the page was loaded. */
+let firstTokenName = "";
 /** How far the page was scrolled at a URL, for the way back. @type {Map<string, number>} */
 const scrollPositions = new Map();
 
@@ -42,14 +44,14 @@ export const rememberScroll = ({ target }) => scrollPositions.set(location.href,
 
 /** Draw the page from now on, and sign in with what the URL or the browser has. @param {App} given */
 export async function runApp(given) {
-  // A sign-in link is for a customer, also one that an earlier release made.
+  // Sign-in links are for customers, but those of an earlier release lead to the console.
   if (base === CONSOLE && location.hash.startsWith("#link=")) return location.replace(PORTAL + location.hash);
   if (isCustomersBookmark()) return location.replace(inPortal());
   app = given;
-  listen();
+  addListeners();
   const token = takeTokenFromAddress(), link = takeLinkFromAddress();
   await returnFromIssuer();
-  frame.me ??= await resume();
+  frame.me ??= await resumeSession();
   if (!frame.me && token) await signIn(token);
   if (link) await followLink(link);
   firstTokenName = tokenName();
@@ -60,7 +62,7 @@ export async function runApp(given) {
 /** Show the page after a sign-in, in this tab or another. */
 export async function continueSignedIn() {
   firstTokenName ||= tokenName();
-  // Nothing that one token was shown may stay for another.
+  // Somebody else has signed in. Reloading drops the answers that were cached for the former token.
   if (frame.me && tokenName() !== firstTokenName) return location.reload();
   if (!isInWrongApp()) await app.prepare?.();
   signedIn.hasEnded = false;
@@ -70,7 +72,11 @@ export async function continueSignedIn() {
 const tokenName = () => frame.me?.name ?? "";
 
 /** Customers belong in the portal, and staff in the console. */
-const isInWrongApp = () => frame.me !== null && Boolean(frame.me.labels?.[OWNER_LABEL]) !== (base === PORTAL);
+function isInWrongApp() {
+  if (frame.me === null) return false;
+  const isCustomer = Boolean(frame.me.labels?.[OWNER_LABEL]);
+  return isCustomer !== (base === PORTAL);
+}
 
 /** Hand the session from the console to the portal, or the reverse, and go there. */
 function moveToOtherApp() {
@@ -94,7 +100,7 @@ function drawSoon() {
 
 /** Who the kept session belongs to, or null if it has ended. Only a refusal says that, so anything else is tried again.
  * @returns {Promise<import("./api.js").Me | null>} */
-async function resume() {
+async function resumeSession() {
   let me = null;
   signedIn.resuming = "";
   draw();
@@ -127,25 +133,25 @@ function followWithinPage(event) {
   navigate(link.pathname + link.search);
 }
 
-function goBack() {
+function onHistoryNavigation() {
   const scrollTop = scrollPositions.get(location.href) ?? 0;
   closeDialog();
-  // After the drawing.
+  // Scroll once the page has been drawn.
   queueMicrotask(() => document.querySelector("main")?.scrollTo(0, scrollTop));
 }
 
 /** Tabs share the session, so signing in or out in one does it in all. @param {StorageEvent} event */
 async function followOtherTab({ key, newValue }) {
   if (key !== SESSION_KEY) return;
-  const me = newValue && await resume();
+  const me = newValue && await resumeSession();
   if (!me) return noteSessionEnded();
   frame.me = me;
   continueSignedIn();
 }
 
-function listen() {
+function addListeners() {
   document.addEventListener("click", followWithinPage);
-  addEventListener("popstate", goBack);
+  addEventListener("popstate", onHistoryNavigation);
   addEventListener("hashchange", () => location.hash.startsWith("#link=") && location.reload());
   addEventListener("resize", draw);
   addEventListener("storage", followOtherTab);
@@ -157,6 +163,6 @@ function listen() {
   }
   document.addEventListener("visibilitychange", draw);
   guardDrafts();
-  // Ages grow without any news.
+  // Texts such as "5 s ago" change without any event, and drawing is also what makes views poll (`read`).
   setInterval(() => document.hidden || draw(), 1_000);
 }

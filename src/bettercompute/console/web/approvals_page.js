@@ -24,7 +24,7 @@ export function approvalsPage() {
   ];
 }
 
-/** @param {any} batch */
+/** The API calls a run a batch, and `scope_size` is the number of its commands. @param {any} batch */
 function approvalPanel(batch) {
   const { batch_id: id, kind, scope_size, approved_by } = batch;
   const writesDisks = /disk\.wipe|deploy\.image/.test(kind);
@@ -51,18 +51,13 @@ function approvalPanel(batch) {
       Signatures: `${approved_by.length} of ${batch.approvals_required}${
         approved_by.length ? `: ${approved_by.join(", ")}` : ""
       }`,
-      // The caller of a stepwise run releases each command itself.
-      Pace: batch.pace
-        ? paceText(batch.pace)
-        : batch.stepwise
-        ? `set by ${batch.asked_by} without limits: possibly all at once, and after failures`
-        : scope_size > 1 && "all at once",
+      Pace: paceOf(batch),
       Window: batch.pace?.window,
       Reason: batch.pace && read(`/v1/rollouts/${id}`, 60_000).value?.why,
       Requested: time(batch.asked_at),
       Expires: time(batch.expires_at),
     }),
-    writesDisks ? byMachine(id, commands, unlistedCount) : payloadView(firstCommand(id)),
+    writesDisks ? machinesTable(id, commands, unlistedCount) : payloadView(firstCommand(id)),
     quiet("Approvers sign on their own computers, where their keys are:"),
     copyable(`better-compute approve ${id}`),
   );
@@ -70,16 +65,24 @@ function approvalPanel(batch) {
   return h("div", { key: id }, view);
 }
 
+/** How fast a run's commands are sent once it is approved. False: it has only one. @param {any} batch */
+function paceOf({ pace, stepwise, asked_by, scope_size }) {
+  if (pace) return paceText(pace);
+  // The caller of a stepwise run releases each command itself.
+  if (stepwise) return `set by ${asked_by} without limits: possibly all at once, and after failures`;
+  return scope_size > 1 && "all at once";
+}
+
 /** A table with a row for each machine, which holds the payloads of its commands by their kinds.
  * @param {string} id @param {any[]} commands @param {number} unlistedCount */
-function byMachine(id, commands, unlistedCount) {
+function machinesTable(id, commands, unlistedCount) {
   /** @type {any[]} */ const scope = read(`/v1/approvals/${id}/scope?limit=500`, 60_000).value?.items ?? [];
-  const names = new Map(scope.map(({ command_id, machine }) => [command_id, machine]));
+  const machineByCommand = new Map(scope.map(({ command_id, machine }) => [command_id, machine]));
   /** @type {Map<string, any>} */ const machines = new Map();
   const switchRequests = commands.filter(({ kind }) => kind === "site.httpProxy").length;
   for (const { id: commandId, node_id, kind, payload } of commands) {
     if (kind === "site.httpProxy") continue;
-    const name = names.get(commandId) || node_id;
+    const name = machineByCommand.get(commandId) || node_id;
     machines.set(name, { ...machines.get(name), name, [kind]: payload });
   }
   const rows = [...machines.values()].sort((a, b) => a.name.localeCompare(b.name));

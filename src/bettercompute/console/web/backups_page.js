@@ -15,7 +15,7 @@ import { exactRate, number, size, speed } from "./words.js";
 const ADMIN = { needs: "admin", unscoped: true };
 const PERIODS = ["daily", "weekly", "monthly"];
 const STORE_OF_CONFIG_FILE = "configured";
-// The API counts all backups or instances for each answer.
+// Poll slowly, because the API counts all backups or instances for each answer.
 const EVERY_MS = 10_000;
 /** The kinds of storage. `url` and `login` are options of the command line, and `holds` is the secret's content.
  * @type {Record<string, {text: string, url: string, login: string, holds: string}>} */
@@ -35,15 +35,17 @@ const readStores = () => read("/v1/stores?limit=500", EVERY_MS);
 
 /** In the largest unit that is exact. @param {number} ms */
 function durationText(ms) {
-  const [unit_ms, unit] = /** @type {const} */ ([[86_400_000, "d"], [3_600_000, "h"], [60_000, "m"]])
-    .find(([unit_ms]) => ms % unit_ms === 0) ?? [1_000, "s"];
+  const units = /** @type {const} */ ([[86_400_000, "d"], [3_600_000, "h"], [60_000, "m"]]);
+  const [unit_ms, unit] = units.find(([unit_ms]) => ms % unit_ms === 0) ?? [1_000, "s"];
   return ms ? `${ms / unit_ms}${unit}` : "0";
 }
 
 export function backupsPage() {
-  const plans = readBackupPlans(), stores = readStores(), hasStore = stores.value?.items.length > 0;
+  const plans = readBackupPlans(), stores = readStores();
+  const hasStore = stores.value?.items.length > 0;
   const addPlan = hasStore && mainButtonIfAllowed("Add a plan…", ADMIN, () => planDialog(null));
-  const addStore = (hasStore ? buttonIfAllowed : mainButtonIfAllowed)("Add backup storage…", ADMIN, addStoreDialog);
+  const storeButton = hasStore ? buttonIfAllowed : mainButtonIfAllowed; // the page has one main button
+  const addStore = storeButton("Add backup storage…", ADMIN, addStoreDialog);
   return [
     pageHead("Backups", {
       lead: "To restore a backup, open its VM.",
@@ -109,7 +111,7 @@ const storesTable = (stores) =>
       h(
         "div",
         { class: "acts" },
-        !store.default && buttonIfAllowed("Make default…", ADMIN, () => defaultDialog(store.name)),
+        !store.default && buttonIfAllowed("Make default…", ADMIN, () => makeDefaultDialog(store.name)),
         !store.backups && store.name !== STORE_OF_CONFIG_FILE &&
           buttonIfAllowed("Remove…", ADMIN, () => removeDialog("stores", store.name, "It holds no backup.")),
       ),
@@ -118,6 +120,7 @@ const storesTable = (stores) =>
 /** @param {Values | null} plan null: a new one */
 function planDialog(plan) {
   /** @type {Values[]} */ const stores = readStores().value?.items ?? [];
+  const verifyEvery = plan?.verify_every_ms ? durationText(plan.verify_every_ms) : ""; // empty: never
   /** @type {Values} */ const values = {
     name: plan?.name ?? "",
     store: plan?.store ?? stores.find((store) => store.default)?.name,
@@ -126,7 +129,7 @@ function planDialog(plan) {
     ...Object.fromEntries(
       PERIODS.map((period) => [period, String(plan?.[`keep_${period}`] ?? (period === "daily" ? 7 : 0))]),
     ),
-    verify: plan ? plan.verify_every_ms ? durationText(plan.verify_every_ms) : "" : "30d",
+    verify: plan ? verifyEvery : "30d",
     bandwidth: plan?.bandwidth_bits_per_second ? exactRate(plan.bandwidth_bits_per_second) : "",
   };
   /** @returns {Values} */
@@ -215,7 +218,7 @@ function addStoreDialog() {
 }
 
 /** @param {string} name */
-const defaultDialog = (name) =>
+const makeDefaultDialog = (name) =>
   formDialog(`Make ${name} the default backup storage`, {
     button: "Make default",
     content: () => h("p", null, "Cold migrations, and backups without a plan, use it from now on."),
@@ -223,7 +226,8 @@ const defaultDialog = (name) =>
     submit: () => callApi(`/v1/stores/${name}`, { method: "PATCH", body: { default: true } }),
   });
 
-/** @param {string} noun @param {string} name @param {string} effect */
+/** `noun` is both the API's path and the command's name.
+ * @param {string} noun @param {string} name @param {string} effect */
 const removeDialog = (noun, name, effect) =>
   formDialog(`Remove ${name}`, {
     button: "Remove",

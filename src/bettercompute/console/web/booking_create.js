@@ -15,7 +15,8 @@ import { withCode } from "./lists.js";
 import { Preview } from "./preview.js";
 import { counted, dayAndTime, during, iso, listed, timeZone, when } from "./words.js";
 
-/** `body`: what was asked. `why`: why that does not fit, or "". `times`: when it fits instead. `device_ids`: where.
+/** The result of a preview. `body` is the request, and `why` says why it does not fit; empty: it fits. `times` is the
+ * later period at which it would fit, if there is one. `device_ids` has the GPUs that it would get, by node.
  * @typedef {{body: Record<string, any>, why: string, times: {starts_at: string, ends_at: string} | null, device_ids: Record<string, string[]>, warnings: string[]}} Fit */
 
 const BINDINGS = [
@@ -52,8 +53,8 @@ export function openBook(dragged) {
     });
   }
   setUrlParams({ booking: "", node: "" });
-  const first = dragged ? "[name=owner]" : "input";
-  queueMicrotask(() => /** @type {HTMLElement | null} */ (document.querySelector(`.create ${first}`))?.focus());
+  const toFocus = dragged ? "[name=owner]" : "input";
+  queueMicrotask(() => /** @type {HTMLElement | null} */ (document.querySelector(`.create ${toFocus}`))?.focus());
 }
 
 function close() {
@@ -73,17 +74,19 @@ export function bookPanel(models) {
 export const formOutlines = () => document.querySelector(".create form") && form ? form.outlines : [];
 
 /** @param {Record<string, any>} body */
-const timeOf = ({ starts_at, ends_at }) => ({
+const periodOf = ({ starts_at, ends_at }) => ({
   from: Math.max(Date.parse(starts_at) || 0, Date.now()),
   until: Date.parse(ends_at),
 });
 
 /** Ask whether it fits, and if not, where it would be at the next free time. @param {Record<string, any>} body */
-async function fitOf(body) {
+async function previewFit(body) {
   const preview = (times = {}) => callApi("/v1/capacity/preview", { method: "POST", body: { ...body, ...times } });
-  const answer = await preview(), { node_ids, device_ids, text, next_free_at, warnings } = answer;
+  const answer = await preview();
+  const { node_ids, device_ids, text, next_free_at, warnings } = answer;
   if (node_ids.length) return { body, why: "", times: null, device_ids, warnings };
-  const times = next_free_at && movedTimes(body, next_free_at, Date.now()), later = times && await preview(times);
+  const times = next_free_at && movedTimes(body, next_free_at, Date.now());
+  const later = times && await preview(times);
   // Where waiting does not help, the API's text names the fix.
   const why = times ? whyNot(answer) : text.replace(/^fits nowhere: /, "");
   if (!later?.node_ids.length) return { body, why, times: null, device_ids: {}, warnings: [] };
@@ -102,12 +105,12 @@ class BookForm {
   };
   /** @type {string[]} */ models = [];
   opener = /** @type {HTMLElement | null} */ (document.activeElement);
-  /** Where the calendar was last taken to. */
+  /** The node and the start time to which `#reveal` has last scrolled the calendar. */
   #revealed = "";
 
   /** @type {Preview<Fit>} */
   #preview = new Preview(() => bookingBody({ ...this.values, owner: "" }), async (body) => {
-    const fit = await fitOf(body);
+    const fit = await previewFit(body);
     if (form === this) this.#reveal(fit);
     return fit;
   });
@@ -132,15 +135,17 @@ class BookForm {
 
   /** Bring the outline into sight when it has moved. @param {Fit} fit */
   #reveal({ body, times, device_ids }) {
-    const [node_id] = Object.keys(device_ids), { starts_at } = times ?? body, place = `${node_id} ${starts_at}`;
+    const [node_id] = Object.keys(device_ids);
+    const place = `${node_id} ${(times ?? body).starts_at}`;
     if (!node_id || place === this.#revealed || !document.querySelector(".calendar")) return;
     this.#revealed = place;
     scrollToNode(node_id);
-    const { from } = timeOf(times ?? body), shown = shownPeriod();
+    const { from } = periodOf(times ?? body), shown = shownPeriod();
     if (from < shown.from || from >= shown.until) setUrlParams({ from: iso(periodAround(shown.span, from).from) });
   }
 
-  /** @returns {import("./calendar.js").Outline[]} */
+  /** The boxes to draw in the calendar: where the booking fits, and before that the request if it is refused.
+   * @returns {import("./calendar.js").Outline[]} */
   get outlines() {
     if (!this.#preview.value) return [];
     const { body, why, times, device_ids } = this.#preview.value;
@@ -151,15 +156,20 @@ class BookForm {
     ]);
     return [
       ...why
-        ? [{ ...timeOf(body), device_ids: Object.fromEntries(gpusOfNamedNodes), label: "does not fit", refused: true }]
+        ? [{
+          ...periodOf(body),
+          device_ids: Object.fromEntries(gpusOfNamedNodes),
+          label: "does not fit",
+          refused: true,
+        }]
         : [],
-      { ...timeOf(times ?? body), device_ids, label },
+      { ...periodOf(times ?? body), device_ids, label },
     ];
   }
 
   #content() {
     const { values } = this, numeric = { inputmode: "numeric" }, moment = { type: "datetime-local" };
-    this.#preview.watch(`${holds.version} ${hosts.version}`);
+    this.#preview.watch(`${holds.version} ${hosts.version}`); // preview again when a booking or a host changes
     const models = this.models.filter(Boolean).map((value) => ({ value, text: shortModel(value) }));
     return [
       fieldRow(
@@ -201,7 +211,7 @@ class BookForm {
     const fit = this.#preview.value;
     if (!fit) return h("p", null, withCode(this.#preview.problem || "…"));
     const { body, why, times, device_ids } = fit, where = listed(Object.keys(device_ids), 3);
-    const { from, until } = timeOf(times ?? body);
+    const { from, until } = periodOf(times ?? body);
     if (!why) return [h("b", { class: "fits" }, `Fits on ${where}`), h("p", { class: "quiet" }, during(from, until))];
     const tryAnyNode = () => {
       this.values.node_ids = "";

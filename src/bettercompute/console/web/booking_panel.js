@@ -32,11 +32,12 @@ import { counted, during, iso, listed, number, size, timeZone, when } from "./wo
 import { parseWallClock } from "./zone.js";
 
 /** A booking as `GET /v1/bookings/ID` answers it. @typedef {Record<string, any>} Booking */
+/** What a booking holds on one node. @typedef {Record<string, any>} Allocation */
 
 const EVERY_MS = 1_000;
 const EXTENSIONS = { "+ 1 hour": HOUR_MS, "+ 1 day": DAY_MS, "+ 1 week": 7 * DAY_MS };
 
-/** @type {Element | null} */
+/** The element that gets the focus back when the panel closes. @type {Element | null} */
 let opener = null;
 
 function close() {
@@ -58,7 +59,7 @@ export function bookingPanel(id) {
     isLive(booking) && buttonIfAllowed("Extend…", OPERATOR, () => extendDialog(booking)),
     buttonIfAllowed("Repair…", OPERATOR, () => repairDialog(booking)),
     buttonIfAllowed("End…", OPERATOR, () => endDialog(booking)),
-    takesInstance(booking) && buttonIfAllowed("Create instance…", OPERATOR, () => createInstance(booking)),
+    canHoldInstance(booking) && buttonIfAllowed("Create instance…", OPERATOR, () => createInstance(booking)),
   ];
   return sidePanel(
     `booking ${id}`,
@@ -77,9 +78,9 @@ export function bookingPanel(id) {
 const isLive = ({ state }) => state !== "ending" && state !== "ended";
 
 /** An instance needs whole GPUs, which have PCI addresses where MIG parts have UUIDs. @param {Booking} booking */
-const takesInstance = (booking) =>
+const canHoldInstance = (booking) =>
   isLive(booking) && booking.binding !== "kubernetes" &&
-  /** @type {Booking[]} */ (booking.allocations).flatMap((part) => part.device_ids).every((id) => id.includes(":"));
+  /** @type {Allocation[]} */ (booking.allocations).flatMap((part) => part.device_ids).every((id) => id.includes(":"));
 
 /** @param {Booking} booking */
 function createInstance(booking) {
@@ -99,8 +100,9 @@ const bookingTitle = (booking) =>
 function details(booking) {
   const { state, at_risk, message, vcpus, memory_bytes, binding, created_by } = booking;
   const { starts_at, ends_at, booked_from, booked_until, booked_seconds, delivered_seconds } = booking;
-  const parts = /** @type {Booking[]} */ (booking.allocations).filter((part) => !part.replaced_by);
-  const first = parts.find((part) => part.node_id === urlParam("node")) ?? parts[0];
+  const parts = /** @type {Allocation[]} */ (booking.allocations).filter((part) => !part.replaced_by);
+  // The allocation on the node that was clicked is shown open, and the others are folded.
+  const shown = parts.find((part) => part.node_id === urlParam("node")) ?? parts[0];
   return [
     facts({
       Status: [
@@ -128,21 +130,21 @@ function details(booking) {
       ID: h("code", null, booking.booking_id),
     }),
     distanceWarnings(booking.warnings),
-    first &&
+    shown &&
     h(
       "div",
       {
         key: "first",
         class: "part",
-        mounted: () => scrollToNode(first.node_id),
+        mounted: () => scrollToNode(shown.node_id),
       },
-      h("h3", null, "On ", nodeLink(first.node_id), statusNote(first, booking)),
-      allocationView(first, booking),
+      h("h3", null, "On ", nodeLink(shown.node_id), statusNote(shown, booking)),
+      allocationView(shown, booking),
     ),
     h(
       "div",
       null,
-      parts.filter((part) => part !== first).map((part) =>
+      parts.filter((part) => part !== shown).map((part) =>
         expandable(
           part.allocation_id,
           ["On ", part.node_id || "another node", statusNote(part, booking)],
@@ -158,7 +160,7 @@ function clusterView({ booking_id }) {
   const { value } = read(`/v1/bookings/${booking_id}/cluster`);
   if (!value) return null;
   const { name, state, reason, message, instances } = value;
-  const members = /** @type {Booking[]} */ (instances).filter((vm) => vm.state !== "deleted");
+  const members = /** @type {Record<string, any>[]} */ (instances).filter((vm) => vm.state !== "deleted");
   return [
     stateDot(state),
     `${name}, ${state}${reason && `: ${reason}`}`,
@@ -172,14 +174,14 @@ function clusterView({ booking_id }) {
 }
 
 /** A note for an allocation that is at risk, or in another state than its booking.
- * @param {Booking} part @param {Booking} booking */
+ * @param {Allocation} part @param {Booking} booking */
 const statusNote = ({ risk, state }, booking) =>
   (risk || state !== booking.state) && h("span", { class: "note" }, risk && stateDot("warning"), risk || state);
 
 /** @param {string[]} device_ids */
 const deviceIdList = (device_ids) => h("code", { class: "ids" }, device_ids.map((id) => [h("span", null, id), " "]));
 
-/** @param {Booking} part @param {Booking} booking */
+/** @param {Allocation} part @param {Booking} booking */
 const allocationView = (
   { message, site, device_ids, faulty_device_ids, handed_over_at, slice, docker_run, systemd_run, state },
   booking,
@@ -205,7 +207,7 @@ function extendDialog(booking) {
   const end_ms = Date.parse(booking.ends_at), values = { until: dateTimeValue(end_ms) };
   const body = () => ({ ends_at: iso(parseDateTime(values.until) ?? end_ms) });
   /** @param {number} by_ms */
-  const add = (by_ms) => () => {
+  const extendBy = (by_ms) => () => {
     values.until = dateTimeValue((parseWallClock(values.until) || end_ms) + by_ms);
     draw();
   };
@@ -217,7 +219,7 @@ function extendDialog(booking) {
       h(
         "div",
         { class: "acts" },
-        Object.entries(EXTENSIONS).map(([name, by_ms]) => h("button", { type: "button", onclick: add(by_ms) }, name)),
+        Object.entries(EXTENSIONS).map(([name, ms]) => h("button", { type: "button", onclick: extendBy(ms) }, name)),
       ),
     ],
     isReady: () => values.until !== dateTimeValue(end_ms),
@@ -228,7 +230,8 @@ function extendDialog(booking) {
 
 /** @param {Booking} booking */
 function endDialog(booking) {
-  const values = { typed: "" }, count = String(booking.total_gpus), where = listed(booking.node_ids) || "its nodes";
+  const values = { typed: "" };
+  const count = String(booking.total_gpus), where = listed(booking.node_ids) || "its nodes";
   formDialog(`End the booking of ${bookingTitle(booking)}`, {
     button: "End",
     content: () => [
@@ -263,7 +266,7 @@ function repairDialog(booking) {
     node_ids: splitList(values.node_ids).length ? splitList(values.node_ids) : undefined,
   });
   const plan = dryRun(`/v1/bookings/${booking.booking_id}/repair`, body);
-  const count = () => String(booking.gpus * plan.value?.moves.length);
+  const count = () => String(booking.gpus * plan.value?.moves.length); // `gpus` is the number on each node
   formDialog(`Repair the booking of ${bookingTitle(booking)}`, {
     button: "Repair",
     content: () => [

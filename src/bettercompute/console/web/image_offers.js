@@ -13,7 +13,7 @@ import { shellLine } from "./run_request.js";
 
 /** @typedef {import("./instance_media.js").Image} Image */
 
-/** Only a full backup can become one. @param {Image} image */
+/** Only a full backup can become a template. @param {Image} image */
 export const templateButton = (image) =>
   image.backup_of && image.backup && !image.backup.incremental &&
   buttonIfAllowed("Make a template…", { needs: "operator", unscoped: true }, () => templateDialog(image));
@@ -25,7 +25,7 @@ function templateDialog(backup) {
     title: "",
     owner: backup.owner,
     licences: "",
-    cloud_init: "",
+    cloud_init: "", // "yes", "no", or empty for the same as the backup's VM
     agreed: false,
   };
   const changesOwner = () => backup.owner !== "" && values.owner.trim() !== backup.owner;
@@ -34,6 +34,7 @@ function templateDialog(backup) {
     ...nonEmpty({
       name: values.name,
       title: values.title,
+      // Naming the present owner confirms to the API that this customer's data may go to others.
       from_customer: changesOwner() && values.agreed && backup.owner,
     }),
     owner: values.owner.trim(),
@@ -74,10 +75,10 @@ function templateDialog(backup) {
     ],
     isReady: () => values.name.trim() !== "" && (!changesOwner() || values.agreed),
     command() {
-      const { name, licences = [], cloud_init, ...texts } = body();
+      const { name, licences = [], cloud_init, ...textOptions } = body(); // title, from_customer and owner
       return shellLine([
         ...["better-compute", "images", "publish", backup.name, "--name", name ?? "NAME"],
-        ...Object.entries(texts).flatMap(([option, text]) => text ? [`--${option.replace("_", "-")}`, text] : []),
+        ...Object.entries(textOptions).flatMap(([option, text]) => text ? [`--${option.replace("_", "-")}`, text] : []),
         ...licences.flatMap((/** @type {string} */ licence) => ["--licence", licence]),
         ...cloud_init === undefined ? [] : [cloud_init ? "--cloud-init" : "--no-cloud-init"],
       ]);
@@ -97,7 +98,8 @@ export const priceButton = ({ licences, backup_of }) =>
 /** @param {string[]} names @param {{currency: string, licences: Record<string, string>}} prices */
 function priceDialog(names, { currency, licences }) {
   const values = Object.fromEntries(names.map((name) => [name, Object.hasOwn(licences, name) ? licences[name] : ""]));
-  const typed = () => names.map((name) => [name, values[name].trim() || null]);
+  // A price of null removes the price, so the licence is free.
+  const enteredPrices = () => names.map((name) => [name, values[name].trim() || null]);
   formDialog(`Price of ${names.join(" and ")}`, {
     button: "Save",
     content: () => [
@@ -113,8 +115,8 @@ function priceDialog(names, { currency, licences }) {
         "better-compute",
         "prices",
         "set",
-        ...typed().flatMap(([name, price]) => ["--licence", `${name}=${price ?? "none"}`]),
+        ...enteredPrices().flatMap(([name, price]) => ["--licence", `${name}=${price ?? "none"}`]),
       ]),
-    submit: () => callApi("/v1/prices", { method: "PATCH", body: { licences: Object.fromEntries(typed()) } }),
+    submit: () => callApi("/v1/prices", { method: "PATCH", body: { licences: Object.fromEntries(enteredPrices()) } }),
   });
 }

@@ -36,14 +36,15 @@ const FULLNESS = {
 };
 
 export function storagePage() {
-  const reading = readAllPages("/v1/pools"), add = mainButtonIfAllowed("Add a pool…", ADMIN, () => poolDialog(null));
+  const reading = readAllPages("/v1/pools");
+  const addButton = mainButtonIfAllowed("Add a pool…", ADMIN, () => poolDialog(null));
   /** @param {Values[]} pools */
   const view = (pools) =>
-    pools.length === 0 ? panel("", {}, emptyState("disc", "No storage pools", NO_POOL, add)) : tabs({
-      Pools: () => [pools.map(problemsOf), panel("Storage pools", {}, poolsView(pools)), fencesPanel()],
-      Volumes: () => [volumesPanel({}), isAllowed(ADMIN) && deletedDisks()],
+    pools.length === 0 ? panel("", {}, emptyState("disc", "No storage pools", NO_POOL, addButton)) : tabs({
+      Pools: () => [pools.map(problemsNotice), panel("Storage pools", {}, poolsView(pools)), fencesPanel()],
+      Volumes: () => [volumesPanel({}), isAllowed(ADMIN) && deletedDisksPanel()],
     });
-  return [pageHead("Storage", { actions: Boolean(reading.value?.length) && add }), whenLoaded(reading, view)];
+  return [pageHead("Storage", { actions: Boolean(reading.value?.length) && addButton }), whenLoaded(reading, view)];
 }
 
 const fencesPanel = () =>
@@ -54,7 +55,7 @@ const fencesPanel = () =>
   );
 
 /** @param {Values} pool */
-const problemsOf = (pool) =>
+const problemsNotice = (pool) =>
   pool.problems.length > 0 && notice(
     "warn",
     h("b", null, `The pool ${pool.name} needs attention.`),
@@ -62,12 +63,16 @@ const problemsOf = (pool) =>
     buttonIfAllowed("Change the pool…", ADMIN, () => poolDialog(pool)),
   );
 
-/** @param {{node_id: string, connected: boolean, fenced?: boolean}[]} nodes */
-const members = (nodes) =>
-  nodeLinks(nodes.toSorted((a, b) => Number(a.connected) - Number(b.connected)).map(({ node_id }) => node_id), (id) => {
+/** Links to a pool's hosts or agents, with a note on those that are offline or fenced.
+ * @param {{node_id: string, connected: boolean, fenced?: boolean}[]} nodes */
+function memberLinks(nodes) {
+  const offlineFirst = nodes.toSorted((a, b) => Number(a.connected) - Number(b.connected));
+  return nodeLinks(offlineFirst.map(({ node_id }) => node_id), (id) => {
     const { connected, fenced } = nodes.find(({ node_id }) => node_id === id) ?? {};
-    return h("span", null, nodeLink(id), connected ? fenced && " (fenced)" : " (offline)");
+    const note = connected ? fenced && " (fenced)" : " (offline)";
+    return h("span", null, nodeLink(id), note);
   });
+}
 
 /** @param {any[]} pools */
 const poolsView = (pools) =>
@@ -84,8 +89,8 @@ const poolsView = (pools) =>
       backup_bytes > 0 && quiet(`Backups take ${size(backup_bytes)}`),
     ],
     Failover: ({ failover, failover_wait_ms }) => failover ? `After ${exactDuration(failover_wait_ms)}` : "Off",
-    "Storage agents": ({ agents }) => members(agents),
-    Hosts: ({ hosts }) => members(hosts),
+    "Storage agents": ({ agents }) => memberLinks(agents),
+    Hosts: ({ hosts }) => memberLinks(hosts),
     "": (pool) => buttonIfAllowed("Change…", ADMIN, () => poolDialog(pool)),
   });
 
@@ -149,7 +154,7 @@ const fencesView = (fences) =>
     Note: ({ message }) => withCode(message),
   });
 
-const deletedDisks = () =>
+const deletedDisksPanel = () =>
   panel(
     "Deleted disks",
     { lead: "A pool keeps a deleted disk for a day, unless it needs the space." },

@@ -107,7 +107,8 @@ def list_small_file_formats(order: messages.BackupOrder) -> list[str]:
 def max_file_size_factor(order: messages.BackupOrder) -> int:
     """Return the maximum length of a backup's file, as a multiple of its disk's size.
 
-    A qcow2 file never shrinks. It is largest during a revert, which takes one extra snapshot so that it can be undone.
+    A qcow2 file never shrinks. It is largest during a revert, when it holds the disk itself, all its snapshots, and
+    one extra snapshot with which the revert can be undone.
     """
     return MAX_SNAPSHOTS + 2 if order.with_snapshots else 1
 
@@ -131,7 +132,7 @@ def size_of(manifest: messages.BackupManifest) -> int:
 
 def part_count(file: messages.BackupFile) -> int:
     """Return in how many parts a file is stored."""
-    return -(-file.size_bytes // PART_BYTES)
+    return -(-file.size_bytes // PART_BYTES)  # rounds up
 
 
 def result_of(manifest: messages.BackupManifest) -> messages.InstanceSnapshotResult:
@@ -156,6 +157,8 @@ def fits(manifest: messages.BackupManifest, order: messages.BackupOrder, disks: 
     has_parent_if_incremental = bool(order.parent_id) or not manifest.incremental
     is_encrypted = bool(manifest.recipient)  # `recipient` is the age key to which it is encrypted
     disk_formats = ("qcow2",) if manifest.incremental else ("qcow2", "raw")
+    # `small_formats` equals this only if all its formats are allowed, in the right order, and not repeated.
+    valid_small_formats = [kind for kind in list_small_file_formats(order) if kind in small_formats]
     return (
         manifest.order == order
         and has_parent_if_incremental
@@ -163,9 +166,8 @@ def fits(manifest: messages.BackupManifest, order: messages.BackupOrder, disks: 
         and manifest.ByteSize() <= manifest_bytes_max
         and manifest.why_whole.isprintable()  # the reason why it is a full backup
         and [file.volume_id for file in disk_files] == list(disks)
-        # The small files are allowed ones, in the right order, and none is repeated.
-        and small_formats == [kind for kind in list_small_file_formats(order) if kind in small_formats]
-        and (SNAPSHOTS in small_formats) == order.with_snapshots  # an older bcd ignores that field
+        and small_formats == valid_small_formats
+        and (SNAPSHOTS in small_formats) == order.with_snapshots  # an older bcd would silently omit the snapshots
         and all(file.format in disk_formats and 0 < file.disk_bytes <= disks[file.volume_id] for file in disk_files)
         and all(len(file.sha256) == SHA256_BYTES and 0 < part_count(file) <= PARTS_MAX for file in files)
         and all(max(file.used_bytes, file.unpacked_bytes) <= MAX_BIGINT for file in files)

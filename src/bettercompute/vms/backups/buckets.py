@@ -17,7 +17,7 @@ __all__: list[str] = []
 # A host name that seems to begin with a bucket, as in backups.s3.eu-west-1.amazonaws.com. This is only a guess,
 # because eu.s3.example.com may be a server's own name.
 _BUCKET_IN_HOST: Final = re.compile(r".+\.s3[.-].+")
-_LENGTH: Final = re.compile(r"[0-9]{1,18}")
+_SIZE_DIGITS: Final = re.compile(r"[0-9]{1,18}")
 # An object in one of these must be thawed for hours before it can be read.
 _ARCHIVE_CLASSES: Final = ("GLACIER", "DEEP_ARCHIVE")
 
@@ -52,15 +52,15 @@ class Lifecycle:
 
 
 def list_candidate_buckets(url: str) -> list[Bucket]:
-    """Return the buckets that an address may mean, the likelier first. Only the server knows which one is right."""
+    """Return the buckets that a URL may mean, the likelier first. Only the server knows which one is right."""
     parts = urlsplit(url)
     server, path = f"{parts.scheme}://{parts.netloc}", parts.path.strip("/")
     name, _, folder = path.partition("/")
-    in_host = Bucket(url=f"{server}/", prefix=f"{path}/" if path else "")
-    in_path = Bucket(url=f"{server}/{name}", prefix=f"{folder}/" if folder else "")
+    host_style = Bucket(url=f"{server}/", prefix=f"{path}/" if path else "")  # https://BUCKET.server/FOLDER
+    path_style = Bucket(url=f"{server}/{name}", prefix=f"{folder}/" if folder else "")  # https://server/BUCKET/FOLDER
     if not path:
-        return [in_host]
-    return [in_host, in_path] if _BUCKET_IN_HOST.fullmatch(parts.hostname or "") else [in_path, in_host]
+        return [host_style]
+    return [host_style, path_style] if _BUCKET_IN_HOST.fullmatch(parts.hostname or "") else [path_style, host_style]
 
 
 def parse_listing(body: bytes) -> Listing | None:
@@ -71,7 +71,7 @@ def parse_listing(body: bytes) -> Listing | None:
         element.findtext("{*}Key", ""): element.findtext("{*}Size", "") for element in root.iterfind("{*}Contents")
     }
     return Listing(
-        lengths={key: int(size) for key, size in sizes.items() if _LENGTH.fullmatch(size)},
+        lengths={key: int(size) for key, size in sizes.items() if _SIZE_DIGITS.fullmatch(size)},
         keys=tuple(key.text or "" for key in root.iterfind("{*}Contents/{*}Key")),
         is_truncated=root.findtext("{*}IsTruncated") == "true",
         continuation_token=root.findtext("{*}NextContinuationToken", ""),
@@ -102,7 +102,8 @@ def parse_lifecycle(body: bytes, *, prefix: str) -> Lifecycle | None:
         )
         if covers_all_disks and rule.find("{*}NoncurrentVersionExpiration") is not None:
             # A deleted file has only one old version. A rule that keeps the newest N old versions never expires it.
-            expires_old_versions |= rule.findtext(".//{*}NewerNoncurrentVersions", "0") == "0"
+            keeps_newest_versions = rule.findtext(".//{*}NewerNoncurrentVersions", "0") != "0"
+            expires_old_versions |= not keeps_newest_versions
         if covers_some_objects:
             deletes = rule.findtext("{*}Expiration/{*}Days", "0") != "0" or rule.findtext("{*}Expiration/{*}Date")
             archives = any(

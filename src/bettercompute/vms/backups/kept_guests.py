@@ -5,7 +5,7 @@ back, and a rebuild from a cloud image removes them.
 
 *Kept devices* are a device layout other than the usual one, such as that of an imported VM. Their `seed` says which
 cloud-init drive the guest has: its former one (`KEPT_SEED`), none (`NO_SEED`), or the usual one. A guest with
-`from_iso` was installed from an ISO file, and has no cloud-init drive. `entry` is the instance's spec.
+`from_iso` was installed from an ISO file, and has no cloud-init drive.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ __all__: list[str] = []
 _USUAL_SEED: Final = ""
 
 
-def hardware_for_backup(entry: messages.InstanceSpec) -> messages.KeptGuest | None:
+def hardware_for_backup(spec: messages.InstanceSpec) -> messages.KeptGuest | None:
     """Return what a backup must remember. None: the instance has the usual devices and the usual platform."""
     guest = messages.KeptGuest()
-    if entry.HasField("kept_devices"):
-        uuid = hardware.machine_uuid(entry)
-        guest = messages.KeptGuest(devices=entry.kept_devices, machine_uuid=uuid, network=entry.networks[0])
+    if spec.HasField("kept_devices"):
+        uuid = hardware.machine_uuid(spec)
+        guest = messages.KeptGuest(devices=spec.kept_devices, machine_uuid=uuid, network=spec.networks[0])
     platform = messages.GuestPlatform(
-        os=entry.os,
-        timezone=entry.timezone,
-        secure_boot=entry.secure_boot,
-        tpm=entry.tpm,
-        from_iso=entry.from_iso,
-        has_cd_drives=bool(entry.cd_drives),
+        os=spec.os,
+        timezone=spec.timezone,
+        secure_boot=spec.secure_boot,
+        tpm=spec.tpm,
+        from_iso=spec.from_iso,
+        has_cd_drives=bool(spec.cd_drives),
     )
     if platform.ByteSize():
         guest.platform.CopyFrom(platform)
@@ -51,7 +51,7 @@ def had_cloud_init(guest: messages.KeptGuest) -> bool:
 def hardware_for_template(source: messages.KeptGuest, *, cloud_init: bool) -> messages.KeptGuest | None:
     """Return the hardware of a template's source, without its UUID, its MAC address and its cloud-init files."""
     guest = messages.KeptGuest(platform=source.platform)
-    guest.platform.from_iso = not cloud_init
+    guest.platform.from_iso = not cloud_init  # this flag is what gives an instance no cloud-init drive
     if source.HasField("devices"):
         guest.devices.CopyFrom(source.devices)
         guest.devices.seed = _USUAL_SEED
@@ -60,55 +60,55 @@ def hardware_for_template(source: messages.KeptGuest, *, cloud_init: bool) -> me
 
 
 def set_devices_for_root_disk(
-    entry: messages.InstanceSpec, guest: messages.KeptGuest | None, *, configures: bool = False
+    spec: messages.InstanceSpec, guest: messages.KeptGuest | None, *, configures: bool = False
 ) -> None:
     """Give a spec the devices of its next root disk, or refuse them. Without `guest`, those are the usual ones.
 
-    A clone gets the usual cloud-init disk, and with it its own host keys and IP addresses. `configures` means that the
-    request sets keys, user data or a host name. Then any guest gets that disk, as its former drive cannot hold them.
+    `guest` is the hardware in the backup or template that the disk comes from. `configures` means that the request
+    sets keys, user data or a host name, which only the usual cloud-init drive can hold.
     """
-    entry.ClearField("kept_devices")
-    entry.kept_seed_ref = ""  # a backup has its own copy of the files
-    _give_platform(entry, messages.GuestPlatform() if guest is None else guest.platform)
+    spec.ClearField("kept_devices")
+    spec.kept_seed_ref = ""  # a backup has its own copy of the files
+    _set_platform(spec, messages.GuestPlatform() if guest is None else guest.platform)
     if guest is not None and guest.HasField("devices"):
-        entry.kept_devices.CopyFrom(guest.devices)
-        is_clone = guest.machine_uuid != hardware.machine_uuid(entry)
-        if configures or (is_clone and guest.devices.seed == KEPT_SEED):
-            entry.kept_devices.seed = _USUAL_SEED
+        spec.kept_devices.CopyFrom(guest.devices)
+        is_clone = guest.machine_uuid != hardware.machine_uuid(spec)  # the disk comes from another instance
+        # With the former drive, a clone would get the host keys and IP addresses of its source.
+        would_reuse_source_seed = is_clone and guest.devices.seed == KEPT_SEED
+        if configures or would_reuse_source_seed:
+            spec.kept_devices.seed = _USUAL_SEED
         if is_clone:
-            for nic in entry.kept_devices.further_nics:
+            for nic in spec.kept_devices.further_nics:
                 nic.mac_address = ""
-        kept_devices.check_entry(entry)
-    kept_type = kept_devices.machine_type(entry.kept_devices)
+        kept_devices.check_entry(spec)
+    kept_type = kept_devices.machine_type(spec.kept_devices)
     # Take the first type that fits the chipset: the kept one, or else the present one.
-    entry.machine_type = hardware.find_machine_type_for_chipset(
-        entry.kept_devices.chipset, kept_type, entry.machine_type
-    )
+    spec.machine_type = hardware.find_machine_type_for_chipset(spec.kept_devices.chipset, kept_type, spec.machine_type)
 
 
-def _give_platform(spec: messages.InstanceSpec, platform: messages.GuestPlatform) -> None:
+def _set_platform(spec: messages.InstanceSpec, platform: messages.GuestPlatform) -> None:
     spec.os, spec.timezone, spec.from_iso = platform.os, platform.timezone, platform.from_iso
     spec.secure_boot, spec.tpm = platform.secure_boot, platform.tpm
     if platform.has_cd_drives and not spec.cd_drives:
         spec.cd_drives.extend(messages.CdDrive() for _ in range(MAX_CD_DRIVES))
 
 
-def record_address_change(entry: messages.InstanceSpec, *, had: messages.InstanceNetwork) -> None:
+def record_address_change(spec: messages.InstanceSpec, *, had: messages.InstanceNetwork) -> None:
     """Let cloud-init configure a guest's IP addresses, if they differ from those in `had`.
 
     `had` is the network for which the guest's disk and its former cloud-init drive were set up.
     """
-    before = entries.plain_addresses(messages.InstanceSpec(networks=[had]))
-    if entry.kept_devices.seed == KEPT_SEED and sorted(before) != sorted(entries.plain_addresses(entry)):
-        entry.addresses_changed_at_ms = entry.changed_at_ms
+    old_addresses = entries.plain_addresses(messages.InstanceSpec(networks=[had]))
+    if spec.kept_devices.seed == KEPT_SEED and sorted(old_addresses) != sorted(entries.plain_addresses(spec)):
+        spec.addresses_changed_at_ms = spec.changed_at_ms
 
 
-def check_can_set_password(entry: messages.InstanceSpec) -> None:
-    """Refuse a password that nothing would set."""
-    if kept_devices.seed_in_use(entry) == NO_SEED:
+def check_can_set_password(spec: messages.InstanceSpec) -> None:
+    """Refuse a new password for a guest without a cloud-init drive, because only cloud-init would set it."""
+    if kept_devices.seed_in_use(spec) == NO_SEED:
         raise conflict(
             Code.WRONG_STATE,
-            f"instance {entry.name} was imported without a cloud-init drive, so nothing in it would set a password",
-            f"set it in the guest, if need be after `better-compute instances rescue {entry.name}`",
+            f"instance {spec.name} was imported without a cloud-init drive, so nothing in it would set a password",
+            f"set it in the guest, if need be after `better-compute instances rescue {spec.name}`",
             customer_fix="set it in the guest, if need be from a rescue system",
         )

@@ -1,12 +1,12 @@
 """The snapshots in an instance's spec: what requests do to them, and what is left to do for a host.
 
-Each snapshot and each revert is identified by the `changed_at_ms` of the spec that requests it, so a restored database
-never reuses an identifier.
-See docs/vms/snapshots.md.
+`entry` is the instance's spec. Times serve as ids, so that a restored database never reuses one:
 
-`entry` is the instance's spec. A snapshot is `taken` once its host has confirmed it. While a revert is pending,
-`revert_to_ms` identifies its snapshot, and `reverted_at_ms` is the time of its request. A guest is `OFF` if it shut
-itself down, and `STOPPED` if a request stopped it.
+- A snapshot's `taken_at_ms` is its id: the `changed_at_ms` of the spec that requested it. The flag `taken` is set
+  later, once its host has confirmed it.
+- While a revert is pending, `revert_to_ms` is the id of its snapshot, and `reverted_at_ms` the time of its request.
+
+A guest is `OFF` if it shut itself down, and `STOPPED` if a request stopped it. See docs/vms/snapshots.md.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def copy_to_target_spec(entry: messages.InstanceSpec, *, to: messages.InstanceSp
     to.ClearField("snapshots")
     to.snapshots.extend(list_local_snapshots(entry))
     for snapshot in to.snapshots:
-        snapshot.taken = True  # the old host carries out its spec before it sends anything
+        snapshot.taken = True  # the old host takes any pending snapshot before it sends the disks
 
 
 def reserved_bytes(entry: messages.InstanceSpec) -> int:
@@ -91,24 +91,25 @@ def add(entry: messages.InstanceSpec, state: State, *, name: str | None) -> None
         secure_boot=entry.secure_boot,
         tpm=entry.tpm,
     )
-    _stay_off(entry, state)
+    _keep_stopped_if_off(entry, state)
 
 
 def remove(entry: messages.InstanceSpec, state: State, *, name: str) -> None:
     """Ask for the removal of a snapshot. If a revert to that snapshot has failed, this also cancels the revert."""
-    snapshot = _named(entry, name)
-    if snapshot.taken_at_ms == entry.revert_to_ms:
+    snapshot = _get_snapshot(entry, name)
+    is_target_of_revert = snapshot.taken_at_ms == entry.revert_to_ms
+    if is_target_of_revert:
         if state is not State.FAILED:
             problem = f"instance {entry.name} is returning to snapshot {name}"
             raise conflict(Code.INSTANCE_BUSY, problem, "remove it when that has ended")
         entry.revert_to_ms = 0
     snapshot.deleted = True
-    _stay_off(entry, state)
+    _keep_stopped_if_off(entry, state)
 
 
 def revert(entry: messages.InstanceSpec, *, name: str) -> None:
     """Request a revert of the disks to a snapshot before the next boot."""
-    snapshot = _named(entry, name)
+    snapshot = _get_snapshot(entry, name)
     if entry.rebuilding:
         fix = f"first run `better-compute instances rebuild {entry.name} --cancel`"
         problem = f"instance {entry.name} is being rebuilt, which replaces the disk that holds its snapshots"
@@ -160,11 +161,11 @@ def after(entry: messages.InstanceSpec, *, done_ms: int) -> messages.InstanceSpe
     if is_settled(entry):
         return entry
     remaining = messages.InstanceSpec.FromString(entry.SerializeToString())
-    if entry.reverted_at_ms <= done_ms:
+    if entry.reverted_at_ms <= done_ms:  # the host has carried out the revert, if there was one
         remaining.revert_to_ms = remaining.reverted_at_ms = 0
     if entry.changed_at_ms <= done_ms:  # a removal has no time of its own, so it waits for the whole spec
         del remaining.snapshots[:]
-        remaining.snapshots.extend(kept(entry))
+        remaining.snapshots.extend(kept(entry))  # drops the removed ones
     for snapshot in remaining.snapshots:
         snapshot.taken |= snapshot.taken_at_ms <= done_ms
     return remaining
@@ -182,7 +183,7 @@ def are_valid(entry: messages.InstanceSpec) -> bool:
     )
 
 
-def _named(spec: messages.InstanceSpec, name: str) -> messages.InstanceSnapshot:
+def _get_snapshot(spec: messages.InstanceSpec, name: str) -> messages.InstanceSnapshot:
     for snapshot in kept(spec):
         if snapshot.name == name:
             return snapshot
@@ -190,7 +191,7 @@ def _named(spec: messages.InstanceSpec, name: str) -> messages.InstanceSnapshot:
     raise refuse(Reason.NOT_FOUND, f"instance {spec.name} has no snapshot {shown(name)}: it has {known}")
 
 
-def _stay_off(spec: messages.InstanceSpec, state: State) -> None:
+def _keep_stopped_if_off(spec: messages.InstanceSpec, state: State) -> None:
     """Keep a guest that shut itself down stopped. Otherwise it would show `starting` until its host answers."""
     if state is State.OFF:
         spec.state = messages.INSTANCE_STATE_STOPPED

@@ -20,14 +20,14 @@ from bettercompute.vms.guest.kept_devices import ROOT_PORT
 
 __all__: list[str] = []
 
-_SINGLE: Final = "virtio-scsi-single"
+_CONTROLLER_PER_DISK: Final = "virtio-scsi-single"
 # libvirt's controller model for each value of Proxmox's `scsihw`. libvirt lacks the LSI 53C810, but the guest's driver
 # for it also serves the 53C895A (`lsilogic`).
 _SCSIHW: Final = {
     "lsi": "lsilogic",
     "lsi53c810": "lsilogic",
     "virtio-scsi-pci": "virtio-scsi",
-    _SINGLE: "virtio-scsi",
+    _CONTROLLER_PER_DISK: "virtio-scsi",
     "megasas": "lsisas1078",
     "pvscsi": "vmpvscsi",
 }
@@ -72,12 +72,22 @@ def build_proxmox_devices(
     """
     if chipset not in _BUSES or scsihw not in _SCSIHW:
         raise _refuse(f"the machine {shown(chipset)} with the SCSI controller {shown(scsihw)} is not known")
-    devices, buses = messages.KeptDevices(chipset=chipset), _BUSES[chipset]
+    devices = messages.KeptDevices(chipset=chipset)
     devices.nic.CopyFrom(build_proxmox_nic(nic, nic_model, chipset=chipset))
     devices.further_nics.extend(further_nics)
     devices.disks.extend(_proxmox_disk(key, serial, chipset=chipset, scsihw=scsihw) for key, serial in drives.items())
-    # Add empty bridges too: each takes a bus number, and so changes the names that udev gives to later devices.
-    if chipset == "q35":
+    _add_proxmox_bridges(devices)
+    kept_devices.check(devices)
+    return devices
+
+
+def _add_proxmox_bridges(devices: messages.KeptDevices) -> None:
+    """Add the PCI bridges that Proxmox creates for these NICs and disks.
+
+    Empty bridges matter too: each takes a bus number, and so changes the names that udev gives to later devices.
+    """
+    buses = _BUSES[devices.chipset]
+    if devices.chipset == "q35":
         devices.bridges.extend(messages.PciBridge(address=f"1c.{port}", model=ROOT_PORT) for port in range(4))
         devices.bridges.add(address="1e.0", model="dmi-to-pci-bridge")
     device_addresses = [
@@ -85,16 +95,13 @@ def build_proxmox_devices(
         *(disk.address for disk in devices.disks),
     ]
     used_buses = {address.rpartition("/")[0] for address in device_addresses}
-    # Proxmox adds these only for a SCSI controller behind them.
-    on_demand = buses[3:] if chipset == "pc" else buses[4:]
-    # Every other bridge up to the last bus in use is added, even if it is empty.
+    # Proxmox adds these only for a SCSI controller behind them, and all other bridges up to the last bus in use.
+    only_if_used = buses[3:] if devices.chipset == "pc" else buses[4:]
     for address in sorted(buses):
         is_root_bus = not address
-        is_needed = address in used_buses or (address <= max(used_buses) and address not in on_demand)
+        is_needed = address in used_buses or (address <= max(used_buses) and address not in only_if_used)
         if is_needed and not is_root_bus:
             devices.bridges.add(address=address, model="pci-bridge")
-    kept_devices.check(devices)
-    return devices
 
 
 def build_proxmox_nic(key: str, model: str, *, chipset: str) -> messages.KeptNic:
@@ -103,6 +110,7 @@ def build_proxmox_nic(key: str, model: str, *, chipset: str) -> messages.KeptNic
         raise _refuse(f"the machine {shown(chipset)} is not known")
     _, number = _parse_key(key, {"net": _NIC_COUNT})
     buses = _BUSES[chipset]
+    # net0 to net5 have the slots 18 to 23 of pci.0, and the others are on pci.1 from slot 1.
     address = _slot_address(buses[0], 18 + number) if number < 6 else _slot_address(buses[1], number - 5)
     return messages.KeptNic(model="e1000" if model.startswith("e1000-") else model, address=address)
 
@@ -112,7 +120,7 @@ def _proxmox_disk(key: str, serial: str, *, chipset: str, scsihw: str) -> messag
     bus, number = _parse_key(key, _DRIVE_COUNTS)
     buses = _BUSES[chipset]
     disk = messages.KeptDisk(bus=bus, serial=serial)
-    if bus == "virtio":
+    if bus == "virtio":  # virtio0 to virtio5 have the slots 10 to 15 of pci.0, and the others are on pci.2
         disk.address = _slot_address(buses[0], 10 + number) if number < 6 else _slot_address(buses[2], number - 5)
     elif bus == "sata":
         disk.address, disk.target = _slot_address(buses[0], 7), number
@@ -123,10 +131,12 @@ def _proxmox_disk(key: str, serial: str, *, chipset: str, scsihw: str) -> messag
     else:  # SCSI
         # Without a serial, /dev/disk/by-id has the drive's id.
         disk.controller, disk.serial = _SCSIHW[scsihw], serial or f"drive-{key}"
-        disk.address = _slot_address(buses[3], 1 + number) if scsihw == _SINGLE else _slot_address(buses[0], 5)
+        disk.address = (
+            _slot_address(buses[3], 1 + number) if scsihw == _CONTROLLER_PER_DISK else _slot_address(buses[0], 5)
+        )
         if disk.controller in ("virtio-scsi", "lsisas1078"):
             disk.unit = number
-        elif disk.controller == "lsilogic":
+        elif disk.controller == "lsilogic":  # each takes 7 disks; two are on pci.0, and further ones on pci.4
             controller, disk.target = divmod(number, 7)
             disk.address = (
                 _slot_address(buses[0], 5 + controller) if controller < 2 else _slot_address(buses[4], controller - 1)
@@ -162,15 +172,17 @@ def with_nic_name(devices: messages.KeptDevices, name: str) -> messages.KeptDevi
     acpi_index, slot_number = int(found["acpi_index"] or 0), int(found["slot_number"] or 0)
     bus, slot = int(found["bus"] or 0), int(found["slot"] or 0)
     moved.nic.acpi_index = acpi_index
-    if moved.chipset == "pc" and 3 <= slot_number < 32:
+    if moved.chipset == "pc" and 3 <= slot_number < 32:  # on pc, ensN is simply slot N of the root bus
         moved.nic.address = _slot_address("", slot_number)
     elif not acpi_index or moved.chipset == "q35":  # on pc, a NIC with an ACPI index stays where it is
         _change_to_q35(moved)
-        names_bus = found["bus"] is not None
-        port = _bridge_of_bus(moved, bus, has_slots=slot > 0) if names_bus else _add_bridge(moved, ROOT_PORT)
-        moved.nic.address = _slot_address(port, slot)
+        if found["bus"] is not None:  # enpBsS needs the bridge that leads to bus B
+            parent = _find_or_add_bridge(moved, bus, has_slots=slot > 0)
+        else:  # enoN and ensN get a root port of their own, which carries the slot number
+            parent = _add_bridge(moved, ROOT_PORT)
+        moved.nic.address = _slot_address(parent, slot)
         for bridge in moved.bridges:
-            bridge.slot_number = slot_number if bridge.address == port else 0
+            bridge.slot_number = slot_number if bridge.address == parent else 0
     try:
         kept_devices.check(moved)
     except Refused as refused:
@@ -189,7 +201,7 @@ def _change_to_q35(devices: messages.KeptDevices) -> None:
             disk.bus, disk.target, disk.unit = "sata", 2 * disk.target + disk.unit, 0
 
 
-def _bridge_of_bus(devices: messages.KeptDevices, bus: int, *, has_slots: bool) -> str:
+def _find_or_add_bridge(devices: messages.KeptDevices, bus: int, *, has_slots: bool) -> str:
     """Return the address of the bridge with this bus number, and add bridges until it exists.
 
     `has_slots` means that a slot above 0 is needed, which a PCI bridge has and a root port lacks.

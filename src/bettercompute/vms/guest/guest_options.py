@@ -3,8 +3,7 @@
 These belong to the system on the root disk. So they come with an image, an installer or a backup, and a request may
 override them. See docs/vms/iso.md.
 
-A profile is the set of defaults and devices for a spec's `os`: Windows, or the usual one if `os` is empty. `entry` is
-always an instance's spec.
+A profile is the set of defaults and devices for a spec's `os`: Windows, or the usual one if `os` is empty.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ AVOID_NESTING: Final = "avoid"
 _WINDOWS_SHUTDOWN_MS: Final = 600_000
 # Empty: placement has not chosen yet. `files` simulates guests.
 _RUNTIMES_WITH_OPTIONS: Final = ("", LIBVIRT_KVM, "files")
-_NESTED: Final = {"": None, "on": True, "off": False, AVOID_NESTING: False}
+_WANTS_NESTING_BY_VALUE: Final = {"": None, "on": True, "off": False, AVOID_NESTING: False}
 # The name of an IANA time zone, such as Europe/Berlin.
 _ZONE: Final = re.compile(r"[A-Z][A-Za-z0-9_+-]{0,20}(?:/[A-Z][A-Za-z0-9_+-]{0,20}){0,2}")
 
@@ -85,59 +84,63 @@ OPTIONS: Final[Mapping[str, Option]] = {
 }
 
 
-def boots_windows(entry: messages.InstanceSpec) -> bool:
+def boots_windows(spec: messages.InstanceSpec) -> bool:
     """Return whether the guest is Windows, which a rescue system is not."""
-    return entry.os == WINDOWS and not entry.HasField("rescue_image")
+    return spec.os == WINDOWS and not spec.HasField("rescue_image")
 
 
-def apply_os_defaults(entry: messages.InstanceSpec, *, before: messages.InstanceSpec, os: str) -> None:
+def apply_os_defaults(spec: messages.InstanceSpec, *, before: messages.InstanceSpec, os: str) -> None:
     """Apply the defaults of a spec's next operating system. If `os` is unchanged, keep the earlier choices."""
     if os == before.os:
-        entry.secure_boot, entry.tpm, entry.timezone = before.secure_boot, before.tpm, before.timezone
+        spec.secure_boot, spec.tpm, spec.timezone = before.secure_boot, before.tpm, before.timezone
     else:
         is_windows = os == WINDOWS
-        entry.secure_boot = is_windows and entry.image.firmware == "uefi"
-        entry.tpm = is_windows
-        entry.timezone = ""
-    entry.os = os
+        spec.secure_boot = is_windows and spec.image.firmware == "uefi"
+        spec.tpm = is_windows
+        spec.timezone = ""
+    spec.os = os
 
 
-def apply_windows_defaults(entry: messages.InstanceSpec, options: GuestOptions) -> None:
+def apply_windows_defaults(spec: messages.InstanceSpec, options: GuestOptions) -> None:
     """Enable the TPM, Secure Boot and DHCP when a request sets an existing system to Windows. Call `apply` next."""
-    if options.os == WINDOWS and entry.os != WINDOWS:
-        entry.secure_boot |= entry.image.firmware == "uefi" and entry.kept_devices.chipset != "pc"
-        entry.tpm = True
-        # If the system had DHCP by default already, `dhcp` stays as it is, because False is then an opt-out.
-        entry.dhcp |= not needs_dhcp(entry)
+    if options.os == WINDOWS and spec.os != WINDOWS:
+        spec.secure_boot |= spec.image.firmware == "uefi" and spec.kept_devices.chipset != "pc"
+        spec.tpm = True
+        # A system from an ISO file had DHCP by default already. If it is off there, that was a choice, which stays.
+        had_dhcp_by_default = needs_dhcp(spec)  # `spec.os` is still the former system
+        spec.dhcp |= not had_dhcp_by_default
 
 
-def apply_os_nesting_and_generation_id(entry: messages.InstanceSpec, *, former_os: str) -> None:
-    """Give a spec whose `os` has changed the rest of its profile. An import keeps what its source had instead."""
-    if entry.os == former_os:
+def apply_os_nesting_and_generation_id(spec: messages.InstanceSpec, *, former_os: str) -> None:
+    """If `os` has changed, set the new system's default for nested virtualization, and give Windows a generation ID.
+
+    An import skips this, and keeps what its source had.
+    """
+    if spec.os == former_os:
         return
-    if not has_chosen_nesting(entry):
+    if not has_chosen_nesting(spec):
         # Windows that sees VMX runs itself under Hyper-V, which is slow, and on some CPUs does not boot.
-        entry.nested = AVOID_NESTING if entry.os == WINDOWS else ""
-    if entry.os == WINDOWS and not entry.generation_id:
-        entry.generation_id = hardware.new_generation_id(entry)
+        spec.nested = AVOID_NESTING if spec.os == WINDOWS else ""
+    if spec.os == WINDOWS and not spec.generation_id:
+        spec.generation_id = hardware.new_generation_id(spec)
 
 
-def wants_nested_virtualization(entry: messages.InstanceSpec) -> bool | None:
+def wants_nested_virtualization(spec: messages.InstanceSpec) -> bool | None:
     """Return whether the guest is to have nested virtualization. None: its host decides."""
-    return _NESTED.get(entry.nested)
+    return _WANTS_NESTING_BY_VALUE.get(spec.nested)
 
 
-def has_chosen_nesting(entry: messages.InstanceSpec) -> bool:
+def has_chosen_nesting(spec: messages.InstanceSpec) -> bool:
     """Return whether a request has turned nested virtualization on or off."""
-    return entry.nested in ("on", "off")
+    return spec.nested in ("on", "off")
 
 
-def needs_dhcp(entry: messages.InstanceSpec) -> bool:
+def needs_dhcp(spec: messages.InstanceSpec) -> bool:
     """Return whether a system gets DHCP by default, because it is Windows or was installed from an ISO file.
 
     If an instance changes from one such system to another, a choice to turn DHCP off is kept.
     """
-    return entry.from_iso or entry.os == WINDOWS
+    return spec.from_iso or spec.os == WINDOWS
 
 
 def os_of(options: GuestOptions, *, otherwise: str) -> str:
@@ -147,73 +150,74 @@ def os_of(options: GuestOptions, *, otherwise: str) -> str:
     return WINDOWS if options.os == WINDOWS else ""
 
 
-def apply(entry: messages.InstanceSpec, options: GuestOptions, *, former_os: str) -> None:
+def apply(spec: messages.InstanceSpec, options: GuestOptions, *, former_os: str) -> None:
     """Write a request's options into a spec, except `isos`, `new_tpm` and `new_variables`, or refuse them."""
-    entry.os = os_of(options, otherwise=entry.os)
-    if entry.os == WINDOWS and former_os != WINDOWS and not entry.shutdown_timeout_ms:
-        entry.shutdown_timeout_ms = _WINDOWS_SHUTDOWN_MS
-    elif entry.os != WINDOWS and former_os == WINDOWS and entry.shutdown_timeout_ms == _WINDOWS_SHUTDOWN_MS:
-        entry.shutdown_timeout_ms = 0
+    spec.os = os_of(options, otherwise=spec.os)
+    # Windows has a longer shutdown timeout by default. A timeout that somebody has chosen stays, in both directions.
+    if spec.os == WINDOWS and former_os != WINDOWS and not spec.shutdown_timeout_ms:
+        spec.shutdown_timeout_ms = _WINDOWS_SHUTDOWN_MS
+    elif spec.os != WINDOWS and former_os == WINDOWS and spec.shutdown_timeout_ms == _WINDOWS_SHUTDOWN_MS:
+        spec.shutdown_timeout_ms = 0
     if options.timezone is not None:
-        entry.timezone = _checked_zone(options.timezone)
+        spec.timezone = _checked_zone(options.timezone)
     if options.secure_boot is not None:
-        entry.secure_boot = options.secure_boot
+        spec.secure_boot = options.secure_boot
     if options.tpm is not None:
-        entry.tpm = options.tpm
+        spec.tpm = options.tpm
     if options.nested is not None:
-        entry.nested = "on" if options.nested else "off"
-    if options.devices is not None and options.devices != device_kind_of(entry):
-        _change_devices(entry, is_compatible=options.devices == COMPATIBLE)
-    check_secure_boot(entry)
+        spec.nested = "on" if options.nested else "off"
+    if options.devices is not None and options.devices != device_kind_of(spec):
+        _change_devices(spec, is_compatible=options.devices == COMPATIBLE)
+    check_secure_boot(spec)
 
 
-def device_kind_of(entry: messages.InstanceSpec) -> str:
+def device_kind_of(spec: messages.InstanceSpec) -> str:
     """Return `VIRTIO`, `COMPATIBLE` or `IMPORTED`."""
-    if not entry.HasField("kept_devices"):
+    if not spec.HasField("kept_devices"):
         return VIRTIO
-    return COMPATIBLE if device_layouts.are_compatible(entry.kept_devices) else IMPORTED
+    return COMPATIBLE if device_layouts.are_compatible(spec.kept_devices) else IMPORTED
 
 
-def options_needing_reboot(entry: messages.InstanceSpec) -> tuple[object, ...]:
+def options_needing_reboot(spec: messages.InstanceSpec) -> tuple[object, ...]:
     """Return the options that a running guest gets only with its next boot."""
-    zone = time_zones.current_name(entry.timezone)
+    zone = time_zones.current_name(spec.timezone)
     return (
-        len(entry.cd_drives),
-        entry.os,
+        len(spec.cd_drives),
+        spec.os,
         zone,
-        entry.secure_boot,
-        entry.tpm,
-        device_kind_of(entry),
-        wants_nested_virtualization(entry),
+        spec.secure_boot,
+        spec.tpm,
+        device_kind_of(spec),
+        wants_nested_virtualization(spec),
     )
 
 
-def is_valid_profile(entry: messages.InstanceSpec) -> bool:
+def is_valid_profile(spec: messages.InstanceSpec) -> bool:
     """Return whether `os`, `timezone` and `nested` have the form that the control plane writes."""
-    is_zone = not entry.timezone or _ZONE.fullmatch(entry.timezone) is not None
-    return entry.os in ("", WINDOWS) and is_zone and entry.nested in _NESTED
+    is_zone = not spec.timezone or _ZONE.fullmatch(spec.timezone) is not None
+    return spec.os in ("", WINDOWS) and is_zone and spec.nested in _WANTS_NESTING_BY_VALUE
 
 
-def check_secure_boot(entry: messages.InstanceSpec) -> None:
+def check_secure_boot(spec: messages.InstanceSpec) -> None:
     """Refuse Secure Boot for a system that boots by BIOS, or on a chipset that cannot protect its variables."""
-    if entry.secure_boot and entry.kept_devices.chipset == "pc":
-        problem = f"Secure Boot needs the chipset q35, and instance {entry.name} was imported with i440fx"
+    if spec.secure_boot and spec.kept_devices.chipset == "pc":
+        problem = f"Secure Boot needs the chipset q35, and instance {spec.name} was imported with i440fx"
         raise conflict(Code.WRONG_STATE, problem, "leave Secure Boot off")
-    if entry.secure_boot and entry.image.firmware != "uefi":
+    if spec.secure_boot and spec.image.firmware != "uefi":
         raise conflict(
             Code.IMAGE_UNUSABLE,
-            f"Secure Boot needs UEFI, and the system of instance {entry.name} boots by BIOS",
+            f"Secure Boot needs UEFI, and the system of instance {spec.name} boots by BIOS",
             "choose an image for UEFI, or give --no-secure-boot",
             customer_fix="choose an image for UEFI, or turn Secure Boot off",
         )
 
 
-def check_runtime(entry: messages.InstanceSpec, runtime: str) -> None:
+def check_runtime(spec: messages.InstanceSpec, runtime: str) -> None:
     """Refuse a runtime other than libvirt for a spec that needs it. A host that has libvirt uses it by default."""
     if runtime in _RUNTIMES_WITH_OPTIONS:
         return
-    default_spec = messages.InstanceSpec()
-    if entry.from_iso or options_needing_reboot(entry) != options_needing_reboot(default_spec):
+    default_options = options_needing_reboot(messages.InstanceSpec())  # only libvirt supports other values of these
+    if spec.from_iso or options_needing_reboot(spec) != default_options:
         problem = (
             f"the runtime {shown(runtime)} has no CD drives, Secure Boot, TPM, time zone, --nested or Windows profile"
         )

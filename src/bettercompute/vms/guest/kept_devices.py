@@ -5,7 +5,7 @@ bridges. It has no bus numbers, because the firmware assigns those. See docs/int
 
 Kept devices are that layout: the chipset, PCI bridges, NICs and disks that the guest was installed with. A seed is a
 cloud-init drive; a guest with kept devices has its former one (`KEPT_SEED`), none (`NO_SEED`) or the usual one.
-`nic` is the public NIC, and `further_nics` are those of private networks. `entry` is an instance's spec.
+`nic` is the public NIC, and `further_nics` are those of private networks.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ _BRIDGES: Final = {
     "pci-bridge": _Bridge(range(1, 32), ("pc", "q35", "dmi-to-pci-bridge", "pcie-to-pci-bridge", "pci-bridge")),
 }
 # By bus and SCSI controller: how many targets there are, and how many units each target has.
-_DRIVES: Final = {
+_TARGETS_AND_UNITS: Final = {
     ("virtio", ""): (1, 1),
     ("ide", ""): (2, 2),
     ("sata", ""): (6, 1),
@@ -81,25 +81,25 @@ def as_request(devices: messages.KeptDevices) -> dict[str, Any]:
     return MessageToDict(devices, preserving_proto_field_name=True)
 
 
-def set_devices(entry: messages.InstanceSpec, devices: messages.KeptDevices, *, has_seed: bool) -> None:
+def set_devices(spec: messages.InstanceSpec, devices: messages.KeptDevices, *, has_seed: bool) -> None:
     """Give these devices to a new spec that has its volumes. The first disk is the root disk, and boots."""
-    if len(devices.disks) > 1 + len(entry.volumes):
-        raise _refuse(f"{len(devices.disks)} disks have addresses, and the instance has {1 + len(entry.volumes)}")
-    entry.kept_devices.CopyFrom(devices)
-    entry.kept_devices.seed = KEPT_SEED if has_seed else NO_SEED
-    entry.machine_type = machine_type(devices)
-    for disk, volume in zip(entry.kept_devices.disks[1:], entry.volumes, strict=False):
+    if len(devices.disks) > 1 + len(spec.volumes):
+        raise _refuse(f"{len(devices.disks)} disks have addresses, and the instance has {1 + len(spec.volumes)}")
+    spec.kept_devices.CopyFrom(devices)
+    spec.kept_devices.seed = KEPT_SEED if has_seed else NO_SEED
+    spec.machine_type = machine_type(devices)
+    for disk, volume in zip(spec.kept_devices.disks[1:], spec.volumes, strict=False):
         disk.volume_id = volume.volume_id
 
 
-def are_in_use(entry: messages.InstanceSpec) -> bool:
+def are_in_use(spec: messages.InstanceSpec) -> bool:
     """Return whether the guest boots with kept devices. A rescue system expects the usual ones."""
-    return entry.HasField("kept_devices") and not entry.HasField("rescue_image")
+    return spec.HasField("kept_devices") and not spec.HasField("rescue_image")
 
 
-def chipset_in_use(entry: messages.InstanceSpec) -> str:
+def chipset_in_use(spec: messages.InstanceSpec) -> str:
     """Return the chipset with which the guest boots."""
-    return entry.kept_devices.chipset if are_in_use(entry) else "q35"
+    return spec.kept_devices.chipset if are_in_use(spec) else "q35"
 
 
 def machine_type(devices: messages.KeptDevices) -> str:
@@ -141,23 +141,23 @@ def find_nic_for_network(devices: messages.KeptDevices, network: str) -> message
     return next((nic for nic in devices.further_nics if nic.network == network), None)
 
 
-def seed_in_use(entry: messages.InstanceSpec) -> str:
-    """Return `KEPT_SEED`, `NO_SEED`, or for the usual cloud-init disk an empty text."""
-    if entry.from_iso and not entry.HasField("rescue_image"):
+def seed_in_use(spec: messages.InstanceSpec) -> str:
+    """Return which cloud-init drive the guest boots with: `KEPT_SEED`, `NO_SEED`, or "" for our usual one."""
+    if spec.from_iso and not spec.HasField("rescue_image"):
         return NO_SEED
-    return entry.kept_devices.seed if are_in_use(entry) else ""
+    return spec.kept_devices.seed if are_in_use(spec) else ""
 
 
-def has_virtio_nic(entry: messages.InstanceSpec) -> bool:
+def has_virtio_nic(spec: messages.InstanceSpec) -> bool:
     """Return whether the first NIC can have several queues."""
-    return not are_in_use(entry) or entry.kept_devices.nic.model == "virtio"
+    return not are_in_use(spec) or spec.kept_devices.nic.model == "virtio"
 
 
-def check_entry(entry: messages.InstanceSpec) -> None:
+def check_entry(spec: messages.InstanceSpec) -> None:
     """Refuse a spec whose kept devices are invalid, so that no API request could have written them."""
-    if not entry.HasField("kept_devices"):
+    if not spec.HasField("kept_devices"):
         return
-    devices = entry.kept_devices
+    devices = spec.kept_devices
     check(devices)
     volume_ids = [disk.volume_id for disk in devices.disks]
     begins_with_root_disk = volume_ids[0] == ""
@@ -167,23 +167,23 @@ def check_entry(entry: messages.InstanceSpec) -> None:
     if devices.seed not in ("", KEPT_SEED, NO_SEED):
         raise _refuse(f"{shown(devices.seed)} is no kind of cloud-init drive")
     # A booking's instance gets its GPUs only when the booking begins, so count at least one.
-    check_runtime_and_gpus(entry, runtime=entry.runtime, gpus=len(entry.device_ids) or bool(entry.booking_id))
+    check_runtime_and_gpus(spec, runtime=spec.runtime, gpus=len(spec.device_ids) or bool(spec.booking_id))
 
 
-def check_runtime_and_gpus(entry: messages.InstanceSpec, *, runtime: str, gpus: int) -> None:
+def check_runtime_and_gpus(spec: messages.InstanceSpec, *, runtime: str, gpus: int) -> None:
     """Refuse a runtime or GPUs with which a spec's kept devices do not work. An empty runtime is not chosen yet."""
     if runtime not in ("", LIBVIRT_KVM):
         raise _refuse(f"the runtime {shown(runtime)} cannot build them: use {LIBVIRT_KVM}")
-    if gpus and entry.image.firmware != "uefi":
+    if gpus and spec.image.firmware != "uefi":
         raise _refuse("GPUs need UEFI, and this guest boots by BIOS: give it no GPU")
-    if gpus > (most := len(plan_added_device_addresses(entry.kept_devices).gpus)):
-        raise _refuse(f"they leave PCI slots for {most} GPUs: give it no more")
+    if gpus > (gpus_max := len(plan_added_device_addresses(spec.kept_devices).gpus)):
+        raise _refuse(f"they leave PCI slots for {gpus_max} GPUs: give it no more")
 
 
-def are_valid(entry: messages.InstanceSpec) -> bool:
+def are_valid(spec: messages.InstanceSpec) -> bool:
     """Return whether `check_entry` takes a spec."""
     try:
-        check_entry(entry)
+        check_entry(spec)
     except Refused:
         return False
     return True
@@ -201,7 +201,8 @@ def check(devices: messages.KeptDevices) -> None:
         raise _refuse(f"there are {len(devices.disks)} disks, and an instance has 1 to {1 + MAX_VOLUMES}")
     for bridge in devices.bridges:
         _check_choice("PCI bridge", bridge.model, tuple(_BRIDGES))
-        if bridge.slot_number not in (_SLOT_NUMBERS if bridge.model == ROOT_PORT else range(1)):
+        allowed_slot_numbers = _SLOT_NUMBERS if bridge.model == ROOT_PORT else range(1)  # only root ports have one
+        if bridge.slot_number not in allowed_slot_numbers:
             raise _refuse(f"a {bridge.model} cannot have the slot number {bridge.slot_number}")
     for disk in devices.disks:
         _check_disk(disk, devices.chipset)
@@ -243,7 +244,7 @@ def _check_disk(disk: messages.KeptDisk, chipset: str) -> None:
         _check_choice("SCSI controller", disk.controller, SCSI_CONTROLLERS)
     elif disk.controller:
         raise _refuse("only SCSI disks name the model of their controller")
-    targets, units = _DRIVES[disk.bus, disk.controller]
+    targets, units = _TARGETS_AND_UNITS[disk.bus, disk.controller]
     if disk.target >= targets or disk.unit >= units:
         raise _refuse(f"{disk.controller or disk.bus} has no target {disk.target} with a unit {disk.unit}")
     if disk.bus == "ide" and (disk.address or chipset != "pc"):
@@ -275,15 +276,15 @@ def _check_addresses(devices: messages.KeptDevices) -> None:
         parent, slot, function = split_pci_address(address)
         if parent and parent not in bridges:
             raise _refuse(f"no bridge leads to the PCI address {address}")
-        bus = bridges[parent] if parent else devices.chipset
-        if slot not in (_BRIDGES[bus].slots if parent else _ROOT_SLOTS[bus]):
-            raise _refuse(f"{bus} has no free slot {slot} for the PCI address {address}")
+        parent_model = bridges[parent] if parent else devices.chipset
+        if slot not in (_BRIDGES[parent_model].slots if parent else _ROOT_SLOTS[parent_model]):
+            raise _refuse(f"{parent_model} has no free slot {slot} for the PCI address {address}")
         # A guest finds a slot's other functions only if function 0 exists. A disk may be removed,
         # so only bridges may share a slot.
         if function and not (address in bridges and f"{slot:02x}.0" in bridges):
             raise _refuse(f"the PCI address {address} must end in .0, because only bridges can share a slot")
-        if address in bridges and bus not in _BRIDGES[bridges[address]].parents:
-            raise _refuse(f"the {bridges[address]} at {address} cannot be plugged into {bus}")
+        if address in bridges and parent_model not in _BRIDGES[bridges[address]].parents:
+            raise _refuse(f"the {bridges[address]} at {address} cannot be plugged into {parent_model}")
 
 
 def split_pci_address(address: str) -> tuple[str, int, int]:
@@ -321,12 +322,12 @@ def plan_added_device_addresses(devices: messages.KeptDevices) -> AddedDeviceAdd
 
 def free_addresses_after_bridges(devices: messages.KeptDevices) -> Iterator[str]:
     """Yield the free addresses on the root bus that follow its last bridge, in their order."""
-    # `address[:4]` is the part on the root bus, such as `1e.0`. The other functions of the last bridge's slot come
-    # first.
-    last = max((bridge.address[:4] for bridge in devices.bridges), default="")
-    if last:
-        yield from (f"{last[:3]}{function}" for function in range(int(last[3]) + 1, 8))
-    yield from (address for address in _free_slots(devices) if address > last)
+    # `address[:4]` is the part on the root bus, such as `1e.0`.
+    last_bridge = max((bridge.address[:4] for bridge in devices.bridges), default="")
+    if last_bridge:  # the remaining functions of its slot come first: `1e.1` to `1e.7`
+        slot_and_dot, last_function = last_bridge[:3], int(last_bridge[3])
+        yield from (f"{slot_and_dot}{function}" for function in range(last_function + 1, 8))
+    yield from (address for address in _free_slots(devices) if address > last_bridge)
 
 
 def _free_slots(devices: messages.KeptDevices) -> list[str]:
@@ -335,22 +336,22 @@ def _free_slots(devices: messages.KeptDevices) -> list[str]:
     return [address for slot in _ROOT_SLOTS[devices.chipset] if (address := f"{slot:02x}.0") not in taken]
 
 
-def summary(entry: messages.InstanceSpec) -> str:
+def summary(spec: messages.InstanceSpec) -> str:
     """Return the kept devices as one line for people. Empty: it has the usual ones."""
-    if not entry.HasField("kept_devices"):
+    if not spec.HasField("kept_devices"):
         return ""
-    devices = entry.kept_devices
+    devices = spec.kept_devices
     # The empty volume id is the root disk's, and the empty network name is the public NIC's.
-    present_volume_ids = {"", *(volume.volume_id for volume in entry.volumes if not volume.deleted)}
+    present_volume_ids = {"", *(volume.volume_id for volume in spec.volumes if not volume.deleted)}
     kinds = [disk.controller or disk.bus for disk in devices.disks if disk.volume_id in present_volume_ids]
     disks = [f"{kinds.count(kind)} {kind} disk{'s' * (kinds.count(kind) > 1)}" for kind in dict.fromkeys(kinds)]
-    joined_networks = {"", *(private_nic.name for private_nic in entry.private_cards)}
+    joined_networks = {"", *(private_nic.name for private_nic in spec.private_cards)}
     nics = [_describe_nic(nic, devices) for nic in nics_of(devices) if nic.network in joined_networks]
     machine = f"{devices.chipset} {devices.machine_version}".strip()
-    if devices.machine_version and entry.machine_type not in ("", machine_type(devices)):
-        machine += f" (runs as {entry.machine_type})"
+    if devices.machine_version and spec.machine_type not in ("", machine_type(devices)):
+        machine += f" (runs as {spec.machine_type})"
     seed = {KEPT_SEED: ["its own cloud-init drive"], NO_SEED: ["no cloud-init drive"]}.get(devices.seed, [])
-    return ", ".join([machine, (entry.image.firmware or "bios").upper(), *nics, *disks, *seed])
+    return ", ".join([machine, (spec.image.firmware or "bios").upper(), *nics, *disks, *seed])
 
 
 def _describe_nic(nic: messages.KeptNic, devices: messages.KeptDevices) -> str:

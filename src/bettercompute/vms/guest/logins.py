@@ -1,7 +1,7 @@
 """How to log in to an instance. The API states it, so that no page, command or shop has to guess.
 
 cloud-init gives the keys to the image's default user, and the password to root. What the customer or the user data have
-changed inside the guest is not known here. `entry` is the instance's spec.
+changed inside the guest is not known here.
 """
 
 from __future__ import annotations
@@ -42,18 +42,18 @@ class Login:
     console_only: bool
 
 
-def booted_image(entry: InstanceSpec) -> str:
+def booted_image(spec: InstanceSpec) -> str:
     """Return the name of the image whose system the guest boots. Empty: it is not known."""
-    return entry.rescue_image.name or installed_image_name(entry.image)
+    return spec.rescue_image.name or installed_image_name(spec.image)
 
 
-def of_instance(entry: InstanceSpec, *, image_user: str) -> Login:
+def of_instance(spec: InstanceSpec, *, image_user: str) -> Login:
     """Return the login under a spec. `image_user` is the default user of its `booted_image`."""
-    is_windows = boots_windows(entry)
-    password_user = passwords.default_user(entry)
+    is_windows = boots_windows(spec)
+    password_user = passwords.default_user(spec)
     # With an imported cloud-init drive or with none, we have set up no account in the guest.
-    lacks_our_seed = bool(kept_devices.seed_in_use(entry))
-    address, port = _endpoint(entry, _RDP_PORT if is_windows else _SSH_PORT)
+    lacks_our_seed = kept_devices.seed_in_use(spec) != ""  # empty stands for our own drive
+    address, port = _endpoint(spec, _RDP_PORT if is_windows else _SSH_PORT)
     image_user = image_user if _PLAIN_USER.fullmatch(image_user) else ""
     key_user = ""
     if lacks_our_seed:
@@ -61,11 +61,11 @@ def of_instance(entry: InstanceSpec, *, image_user: str) -> Login:
     elif is_windows:
         user, text = password_user, f"Log in as {password_user}. If you have no password for that user, reset it."
     else:
-        has_keys = bool(entry.ssh_authorized_keys or entry.rescue_ssh_keys)
+        has_keys = bool(spec.ssh_authorized_keys or spec.rescue_ssh_keys)
         key_user = image_user if has_keys else ""
-        user = password_user if _suggests_password(entry, has_keys=has_keys) else image_user
-        text = " ".join(_login_hints(entry, has_keys=has_keys, key_user=key_user))
-    command = _rdp_target(address, port) if is_windows else _ssh(user or "USER", address, port)
+        user = password_user if _suggests_password(spec, has_keys=has_keys) else image_user
+        text = " ".join(_login_hints(spec, has_keys=has_keys, key_user=key_user))
+    command = _rdp_target(address, port) if is_windows else _ssh_command(user or "USER", address, port)
     return Login(
         protocol="rdp" if is_windows else "ssh",
         user=user,
@@ -75,7 +75,7 @@ def of_instance(entry: InstanceSpec, *, image_user: str) -> Login:
         port=port,
         command=command if address else "",
         text=text,
-        console_only=not (is_windows or lacks_our_seed or _may_take_ssh(entry)),
+        console_only=not (is_windows or lacks_our_seed or _may_accept_ssh(spec)),
     )
 
 
@@ -88,14 +88,15 @@ def _suggests_password(spec: InstanceSpec, *, has_keys: bool) -> bool:
     return ssh_accepts_password or has_stored_password
 
 
-def _is_from_backup_or_template(spec: InstanceSpec) -> bool:
+def _is_restored_from_backup(spec: InstanceSpec) -> bool:
+    # Only a backup's name differs from that of the image or template from which its system was installed.
     return installed_image_name(spec.image) != spec.image.name
 
 
-def _may_take_ssh(spec: InstanceSpec) -> bool:
+def _may_accept_ssh(spec: InstanceSpec) -> bool:
     """Return whether SSH may let somebody in. User data or a backup can have brought a key that is not known here."""
     has_keys = spec.ssh_authorized_keys or spec.rescue_ssh_keys
-    return bool(has_keys or spec.ssh_password or spec.user_data_ref or _is_from_backup_or_template(spec))
+    return bool(has_keys or spec.ssh_password or spec.user_data_ref or _is_restored_from_backup(spec))
 
 
 def _login_hints(spec: InstanceSpec, *, has_keys: bool, key_user: str) -> Iterator[str]:
@@ -106,7 +107,7 @@ def _login_hints(spec: InstanceSpec, *, has_keys: bool, key_user: str) -> Iterat
         yield "Log in with root's password, by SSH or on the console."
     elif spec.password_ref:
         yield "Root's password works only on the console."
-    elif _is_from_backup_or_template(spec):
+    elif _is_restored_from_backup(spec):
         yield "This system was restored, and has the SSH keys and passwords of its backup."
     elif not has_keys:
         # After a rescue, the spec looks like a reinstall without a password, but the disk still has its old password.
@@ -120,6 +121,7 @@ def _endpoint(spec: InstanceSpec, guest_port: int) -> tuple[str, int]:
     for forward in spec.ports:
         if (forward.protocol, forward.guest_port) == ("tcp", guest_port):
             return forward.address, forward.port
+    # Otherwise take the guest's first public IP address. Its own addresses come before the floating ones.
     public_prefixes = blocks.public_leases(spec)
     guest_addresses = [*map(ip_address, entries.plain_addresses(spec)), *map(floating.address_in, public_prefixes)]
     for address in guest_addresses:
@@ -128,7 +130,7 @@ def _endpoint(spec: InstanceSpec, guest_port: int) -> tuple[str, int]:
     return "", guest_port
 
 
-def _ssh(user: str, address: str, port: int) -> str:
+def _ssh_command(user: str, address: str, port: int) -> str:
     return f"ssh {user}@{address}" if port == _SSH_PORT else f"ssh -p {port} {user}@{address}"
 
 

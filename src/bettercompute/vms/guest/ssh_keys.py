@@ -31,7 +31,7 @@ _RFC_4716_BEGIN: Final = "---- BEGIN SSH2 PUBLIC KEY ----"
 _RFC_4716_END: Final = "---- END SSH2 PUBLIC KEY ----"
 _LENGTH_BYTES: Final = 4
 # How many fields a key has, its type included, by the type's prefix. Any other has at least two.
-_FIELDS: Final = {"ssh-rsa": 3, "ecdsa-sha2-": 3, "sk-ssh-ed25519": 3, "sk-ecdsa-": 4, "ssh-dss": 5}
+_FIELD_COUNTS: Final = {"ssh-rsa": 3, "ecdsa-sha2-": 3, "sk-ssh-ed25519": 3, "sk-ecdsa-": 4, "ssh-dss": 5}
 
 # The lines that are still unread, each as its line number and its text.
 _Lines = deque[tuple[int, str]]
@@ -66,7 +66,7 @@ def parse_key_line(line: str) -> PublicKey | None:
         return None
     if not key.data.startswith(len(key.type).to_bytes(_LENGTH_BYTES) + key.type.encode()):
         return None
-    # A certificate also has fields without a length.
+    # A key has data after its type. A certificate's fields cannot be counted, because some have no length prefix.
     return key if key.is_certificate or _count_fields(key.data) > 1 else None
 
 
@@ -80,11 +80,11 @@ def parse(text: str, *, never: str = "sent") -> list[str]:
 
     `never` is the verb in the error for a private key: "it was not sent".
     """
-    # Group 1 matches only in a PuTTY file.
     if private := _PRIVATE.search(text):
+        is_putty_file = bool(private[1])
         fix = (
             'open it in PuTTYgen, and give the file that "Save public key" writes'
-            if private[1]
+            if is_putty_file
             else "give its .pub file, which `ssh-keygen -y -f KEY > KEY.pub` writes"
         )
         raise ValueError(f"this is a private key, and it was not {never}: {fix}")
@@ -92,16 +92,16 @@ def parse(text: str, *, never: str = "sent") -> list[str]:
         raise ValueError("this key is in the PEM format: convert it with `ssh-keygen -i -m PKCS8 -f FILE`")
     # `printable` also drops byte-order marks, which stand in the middle of files that were joined with `cat`.
     numbered = enumerate(map(printable, re.split(r"\r\n?|\n", text)), start=1)
-    lines = deque((number, line) for number, line in numbered if line)
+    lines = deque((line_number, line) for line_number, line in numbered if line)
     keys: list[str] = []
     while lines:
-        number, line = lines.popleft()
+        line_number, line = lines.popleft()
         if line == _RFC_4716_BEGIN:
-            keys.append(_rfc_4716_key(lines, number))
+            keys.append(_rfc_4716_key(lines, line_number))
         elif _BEGINS_KEY.match(line):
-            keys.append(line if _is_whole(line) else _unwrapped(line, lines, number))
+            keys.append(line if _has_complete_key(line) else _join_wrapped_key(line, lines, line_number))
         elif not line.startswith("#"):
-            raise ValueError(f"line {number} {_why_no_key(line)}")
+            raise ValueError(f"line {line_number} {_why_no_key(line)}")
     if not keys:
         raise ValueError(
             "there is no key in it: `ssh-keygen -t ed25519` makes one, and its .pub file is the one to give"
@@ -118,35 +118,37 @@ def _count_fields(data: bytes) -> int:
     return fields if position == len(data) else 0
 
 
-def _is_whole(line: str) -> bool:
+def _has_complete_key(line: str) -> bool:
     """Return whether a line has a complete key, also detecting a cut between two fields.
 
     `parse_key_line` must stay more lenient, because keys in stored specs must remain valid.
     """
     if (key := parse_key_line(line)) is None:
         return False
-    needed = max((count for start, count in _FIELDS.items() if key.type.startswith(start)), default=0)
+    needed = max((count for start, count in _FIELD_COUNTS.items() if key.type.startswith(start)), default=0)
     return key.is_certificate or _count_fields(key.data) >= needed
 
 
-def _unwrapped(line: str, lines: _Lines, number: int) -> str:
+def _join_wrapped_key(line: str, lines: _Lines, line_number: int) -> str:
     """Join a key that a terminal, a mail program or a form has broken with line breaks or spaces."""
     found = _WRAPPED.fullmatch(line) if len(line) <= MAX_SENTENCE_CHARS else None
     if found is None or "-cert-" in found[1]:  # nothing says where a certificate ends
-        raise _damaged(number)
-    key, words = f"{found[1]} ", deque((found[2] or "").split())
-    while not _is_whole(key):
-        if not words and _continues(lines):
+        raise _damaged_key_error(line_number)
+    key = f"{found[1]} "
+    words = deque((found[2] or "").split())
+    # Append base64 fragments until the key is complete. The words that remain are its comment.
+    while not _has_complete_key(key):
+        if not words and _next_line_continues_key(lines):
             words.extend(lines.popleft()[1].split())
         if not words or len(key) > MAX_SENTENCE_CHARS:
-            raise _damaged(number)
+            raise _damaged_key_error(line_number)
         key += words.popleft()
-    if not words and _continues(lines):
+    if not words and _next_line_continues_key(lines):
         words.append(lines.popleft()[1])  # its comment
-    return _checked(" ".join([key, *words]), number)
+    return _checked_complete(" ".join([key, *words]), line_number)
 
 
-def _continues(lines: _Lines) -> bool:
+def _next_line_continues_key(lines: _Lines) -> bool:
     """Return whether the next line can continue a wrapped key: it is no comment, no marker and no new key."""
     if not lines:
         return False
@@ -154,17 +156,15 @@ def _continues(lines: _Lines) -> bool:
     return not (next_line.startswith(("#", "----")) or re.search(f"(^| ){_TYPE}( |$)", next_line))
 
 
-def _rfc_4716_key(lines: _Lines, number: int) -> str:
+def _rfc_4716_key(lines: _Lines, line_number: int) -> str:
     """Read the rest of a key as PuTTYgen and `ssh-keygen -e` save it."""
-    body, comment, continued = "", "", ""
+    body = comment = ""
+    continued = ""  # the start of a line that ended with a backslash
     while lines:
         line = continued + lines.popleft()[1]
         continued = ""
         if line == _RFC_4716_END:
-            # This form states the key's type only inside its data. Decode their start, padded to 64 characters.
-            start = re.sub("[^A-Za-z0-9+/]", "", body).ljust(64, "A")[:64]
-            key_type = re.search(_TYPE.encode(), base64.b64decode(start))
-            return _checked(printable(f"{key_type[0].decode() if key_type else ''} {body} {comment}"), number)
+            return _checked_complete(printable(f"{_key_type_in(body)} {body} {comment}"), line_number)
         header, is_header, value = line.partition(":")
         if line.endswith("\\"):
             continued = line[:-1]
@@ -172,17 +172,24 @@ def _rfc_4716_key(lines: _Lines, number: int) -> str:
             body += line
         elif header.lower() == "comment":
             comment = value.strip().strip('"')
-    raise ValueError(f"the key that begins in line {number} has no END line: copy the whole file")
+    raise ValueError(f"the key that begins in line {line_number} has no END line: copy the whole file")
 
 
-def _checked(line: str, number: int) -> str:
-    if not _is_whole(line):
-        raise _damaged(number)
+def _key_type_in(base64_data: str) -> str:
+    """Return the type with which a key's data begin, or an empty text. RFC 4716 states it nowhere else."""
+    start = re.sub("[^A-Za-z0-9+/]", "", base64_data).ljust(64, "A")[:64]  # padded, so that it always decodes
+    key_type = re.search(_TYPE.encode(), base64.b64decode(start))
+    return key_type[0].decode() if key_type else ""
+
+
+def _checked_complete(line: str, line_number: int) -> str:
+    if not _has_complete_key(line):
+        raise _damaged_key_error(line_number)
     return line
 
 
-def _damaged(number: int) -> ValueError:
-    return ValueError(f"the key in line {number} is cut off or damaged: copy all of it again")
+def _damaged_key_error(line_number: int) -> ValueError:
+    return ValueError(f"the key in line {line_number} is cut off or damaged: copy all of it again")
 
 
 def _why_no_key(line: str) -> str:

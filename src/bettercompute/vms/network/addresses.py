@@ -88,12 +88,12 @@ class Range:
         return max(((int(self.last) + 1) >> self._host_bits) - self._first_lease_number, 0)
 
     def lease(self, index: int) -> Lease:
-        """Return a lease by its number, which is below `count`."""
+        """Return a lease by its index in this range, from 0 to `count - 1`."""
         number = (self._first_lease_number + index) << self._host_bits
         return IPv4Network((number, 32)) if self.version == 4 else IPv6Network((number, 128 - self._host_bits))
 
     def index(self, lease: Lease) -> int:
-        """Return the number of the lease that begins at or before this one."""
+        """Return the index of this range's lease in which `lease` begins. It is not checked against `count`."""
         return (int(lease.network_address) >> self._host_bits) - self._first_lease_number
 
     def gives(self, lease: Lease) -> bool:
@@ -120,14 +120,16 @@ class Range:
         """Return the parts of the range whose leases have no address of these spans."""
         bits, address_type = self._host_bits, type(self.first)
         # All numbers here count leases: they are addresses without their host bits.
-        low, end = self._first_lease_number, self._first_lease_number + self.count
+        gap_start, end = self._first_lease_number, self._first_lease_number + self.count
         excluded = sorted((int(span.first) >> bits, int(span.last) >> bits) for span in spans if self.overlaps(span))
         parts = []
         # Collect the gap before each excluded span. The pair `(end, end)` adds the gap after the last one.
         for first, last in (*excluded, (end, end)):
-            if low < (high := min(first, end)):
-                parts.append(Range(address_type(low << bits), address_type((high << bits) - 1), lease_bits=bits))
-            low = max(low, last + 1)
+            gap_end = min(first, end)  # exclusive, like `end`
+            if gap_start < gap_end:
+                first_address, last_address = address_type(gap_start << bits), address_type((gap_end << bits) - 1)
+                parts.append(Range(first_address, last_address, lease_bits=bits))
+            gap_start = max(gap_start, last + 1)
         return parts
 
     @property
@@ -137,7 +139,8 @@ class Range:
             return self.lease_bits
         if self.version == 4:
             return 0
-        return 64 if int(self.last) - int(self.first) + 1 >= 1 << 72 else 16
+        is_at_least_a_56 = int(self.last) - int(self.first) + 1 >= 1 << (128 - 56)
+        return 128 - (64 if is_at_least_a_56 else 112)
 
     @property
     def _first_lease_number(self) -> int:
@@ -156,7 +159,9 @@ def parse_range(text: str) -> Range:
     """Return the range that CIDR, FIRST-LAST or one address stands for. Refuses one that no guest can use."""
     found = parse_span(text)
     if not found.count:
-        raise _bad(f"the range {found} is too small: each instance gets a whole /112 of IPv6, so give at least one")
+        raise _bad_request(
+            f"the range {found} is too small: each instance gets a whole /112 of IPv6, so give at least one"
+        )
     return found
 
 
@@ -167,24 +172,28 @@ def parse_span(text: str) -> Range:
     first = _parse_address(address_text)
     last = _parse_address(last_text) if dash else first
     if first is None or last is None or (slash and dash):
-        raise _bad(f"{shown(text)} is not a range of addresses: {_FORMS}")
+        raise _bad_request(f"{shown(text)} is not a range of addresses: {_FORMS}")
     if slash:
         if not (length.isascii() and length.isdigit() and len(length) <= 3 and int(length) <= first.max_prefixlen):
-            raise _bad(f"the range {shown(text)} needs a prefix length from 0 to {first.max_prefixlen} after the slash")
+            raise _bad_request(
+                f"the range {shown(text)} needs a prefix length from 0 to {first.max_prefixlen} after the slash"
+            )
         block = ipaddress.ip_network((first, int(length)), strict=False)
         if block.network_address != first:
-            raise _bad(
+            raise _bad_request(
                 f"the range {first}/{length} does not begin its subnet: write {block} for all of it, or FIRST-LAST "
                 "for a part"
             )
         last = block.broadcast_address
     if first.version != last.version:
-        raise _bad(f"the range {first}-{last} mixes IPv4 and IPv6: give a range for each")
+        raise _bad_request(f"the range {first}-{last} mixes IPv4 and IPv6: give a range for each")
     if int(first) > int(last):
-        raise _bad(f"the range {first}-{last} ends before it begins: write {last}-{first}")
+        raise _bad_request(f"the range {first}-{last} ends before it begins: write {last}-{first}")
     found = Range(first, last)
     if unusable := _describe_unusable(found):
-        raise _bad(f"the range {found} has {unusable}, which no guest can use: give addresses that are routed to hosts")
+        raise _bad_request(
+            f"the range {found} has {unusable}, which no guest can use: give addresses that are routed to hosts"
+        )
     return found
 
 
@@ -195,13 +204,14 @@ def span_of(lease: Lease) -> Range:
 
 def merge_ranges(spans: Iterable[Range]) -> tuple[Range, ...]:
     """Return the same addresses in order, in as few ranges as possible."""
-    found: list[Range] = []
+    merged: list[Range] = []
     for span in sorted(spans, key=lambda span: (span.version, int(span.first))):
-        if found and found[-1].version == span.version and int(span.first) <= int(found[-1].last) + 1:
-            found[-1] = Range(found[-1].first, max(found[-1].last, span.last, key=int))
+        touches_previous = merged and merged[-1].version == span.version and int(span.first) <= int(merged[-1].last) + 1
+        if touches_previous:
+            merged[-1] = Range(merged[-1].first, max(merged[-1].last, span.last, key=int))
         else:
-            found.append(span)
-    return tuple(found)
+            merged.append(span)
+    return tuple(merged)
 
 
 def subtract(spans: Iterable[Range], part: Range) -> list[Range]:
@@ -209,7 +219,8 @@ def subtract(spans: Iterable[Range], part: Range) -> list[Range]:
     left: list[Range] = []
     for span in spans:
         if span.overlaps(part):
-            left += span.without(Range(max(span.first, part.first, key=int), min(span.last, part.last, key=int)))
+            overlap = Range(max(span.first, part.first, key=int), min(span.last, part.last, key=int))
+            left += span.without(overlap)
         else:
             left.append(span)
     return left
@@ -217,10 +228,10 @@ def subtract(spans: Iterable[Range], part: Range) -> list[Range]:
 
 def parse_gateways(texts: Iterable[str]) -> tuple[Gateway, ...]:
     """Return a network's old gateways: at most one of each IP version, each with or without its subnet's length."""
-    found = sorted(set(map(_gateway, texts)), key=lambda gateway: gateway.version)
+    found = sorted(set(map(_parse_gateway, texts)), key=lambda gateway: gateway.version)
     for gateway, other in pairwise(found):
         if gateway.version == other.version:
-            raise _bad(f"a network has one old IPv{gateway.version} gateway: add a network for each old subnet")
+            raise _bad_request(f"a network has one old IPv{gateway.version} gateway: add a network for each old subnet")
     return tuple(found)
 
 
@@ -229,17 +240,17 @@ def gateway_text(gateway: Gateway) -> str:
     return str(gateway.ip if gateway.network.num_addresses == 1 else gateway)
 
 
-def _gateway(text: str) -> Gateway:
+def _parse_gateway(text: str) -> Gateway:
     problem = f"the gateway {shown(text)} is not an address: write it like 203.0.113.1/24 or fe80::1"
     if _parse_address(text.partition("/")[0]) is None:
-        raise _bad(problem)
+        raise _bad_request(problem)
     try:
         gateway = ipaddress.ip_interface(text.strip())
     except ValueError:
-        raise _bad(problem) from None
+        raise _bad_request(problem) from None
     # A link-local gateway is usual in IPv6, and on routed platforms in IPv4 too.
     if not gateway.ip.is_link_local and (unusable := _describe_unusable(Range(gateway.ip, gateway.ip))):
-        raise _bad(f"the gateway {gateway.ip} is among the {unusable}: give the one that the guests have")
+        raise _bad_request(f"the gateway {gateway.ip} is among the {unusable}: give the one that the guests have")
     return gateway
 
 
@@ -247,9 +258,11 @@ def parse_nameserver(text: str) -> str:
     """Return a name server's address in its usual form. Refuses one that no guest can reach."""
     address = _parse_address(text)
     if address is None:
-        raise _bad(f"the name server {shown(text)} is not an address: write it like 192.0.2.53 or 2001:db8::53")
+        raise _bad_request(f"the name server {shown(text)} is not an address: write it like 192.0.2.53 or 2001:db8::53")
     if unusable := _describe_unusable(Range(address, address)):
-        raise _bad(f"the name server {address} is among the {unusable}, which guests do not reach: give another")
+        raise _bad_request(
+            f"the name server {address} is among the {unusable}, which guests do not reach: give another"
+        )
     return str(address)
 
 
@@ -312,7 +325,7 @@ def leases_around(text: str) -> list[Lease]:
     """Return each lease in which an address could lie, the smallest last, or refuse it. Its length is ignored."""
     address = _parse_address(text.partition("/")[0].strip().strip("[]"))
     if address is None:
-        raise _bad(f"{shown(text)} is not an address: write it like 203.0.113.9 or 2001:db8:1::1")
+        raise _bad_request(f"{shown(text)} is not an address: write it like 203.0.113.9 or 2001:db8:1::1")
     address = getattr(address, "ipv4_mapped", None) or address
     lengths = (32,) if address.version == 4 else (64, 112, 128)
     return [ipaddress.ip_network((address, length), strict=False) for length in lengths]
@@ -333,5 +346,5 @@ def _describe_unusable(span: Range) -> str:
     return ""
 
 
-def _bad(message: str) -> Refused:
+def _bad_request(message: str) -> Refused:
     return refuse(Reason.BAD_REQUEST, message)

@@ -121,20 +121,16 @@ def apply_change(firewall: Firewall, change: Change, *, now_ms: int) -> Firewall
     if not is_name(name):
         fix = "use up to 63 lower-case letters, digits and inner hyphens, but neither an id nor the word none"
         raise refuse(Reason.BAD_REQUEST, f"{shown(name)} cannot name a firewall", fix=fix)
-    old_rules = firewall.all_rules
-    new_rules = dict(old_rules) if change.rules is None else _with_rules({}, change.rules, known=old_rules)
-    if not any(text.startswith(OUT) for text in new_rules):  # a request with only inbound rules keeps the outbound ones
-        new_rules.update(firewall.outbound)
-    new_rules = _without_rules(new_rules, change.remove_rules, firewall=firewall)
-    if change.only_new:
-        _check_new(change.add_rules, new_rules, firewall_name=name)
-    new_rules = _with_rules(new_rules, change.add_rules, known=old_rules)
+    new_rules = _rules_after_change(firewall, change, name=name)
     outbound = {text: description for text, description in new_rules.items() if text.startswith(OUT)}
     inbound = {text: description for text, description in new_rules.items() if text not in outbound}
     _check_counts(f"firewall {name}", inbound=len(inbound), outbound=len(outbound))
     labels = {key: value for key, value in {**firewall.labels, **change.labels}.items() if value is not None}
     labelled = TitleAndLabels(title=firewall.title if change.title is None else change.title, labels=labels)
-    annotations = {**firewall.annotations, **{_normalized(typed): value for typed, value in change.annotations.items()}}
+    annotations = {
+        **firewall.annotations,
+        **{_normalized(raw_text): value for raw_text, value in change.annotations.items()},
+    }
     after = replace(
         firewall,
         name=name,
@@ -150,6 +146,18 @@ def apply_change(firewall: Firewall, change: Change, *, now_ms: int) -> Firewall
     return with_next_version(after, now_ms=now_ms) if copies_must_change or is_new else after
 
 
+def _rules_after_change(firewall: Firewall, change: Change, *, name: str) -> dict[str, str]:
+    """Return the rules of both directions after replacing, then removing, then adding. `name` is for refusals."""
+    old_rules = firewall.all_rules
+    new_rules = dict(old_rules) if change.rules is None else _with_rules({}, change.rules, known=old_rules)
+    if not any(text.startswith(OUT) for text in new_rules):  # a request with only inbound rules keeps the outbound ones
+        new_rules.update(firewall.outbound)
+    new_rules = _without_rules(new_rules, change.remove_rules, firewall=firewall)
+    if change.only_new:
+        _check_new(change.add_rules, new_rules, firewall_name=name)
+    return _with_rules(new_rules, change.add_rules, known=old_rules)
+
+
 def is_name(name: str) -> bool:
     """Return whether a firewall can have this name."""
     # A customer must not be able to use another firewall's id as a name, and `--firewall none` detaches all.
@@ -161,32 +169,33 @@ def with_next_version(firewall: Firewall, *, now_ms: int) -> Firewall:
     return replace(firewall, changed_at_ms=max(now_ms, firewall.changed_at_ms + 1))
 
 
-def set_firewalls(entry: messages.InstanceSpec, copies: Iterable[messages.InstanceFirewall]) -> None:
+def set_firewalls(spec: messages.InstanceSpec, copies: Iterable[messages.InstanceFirewall]) -> None:
     """Give a spec these firewalls, at least one, in place of its inbound rules."""
     unique = list({copy.firewall_id: copy for copy in copies}.values())
     if len(unique) > MAX_FIREWALLS:
         raise conflict(Code.LIMIT_REACHED, f"an instance can have {MAX_FIREWALLS} firewalls", "merge some of them")
     allow = list(dict.fromkeys(text for copy in unique for text in copy.allow))
-    entry.ClearField("firewalls")
-    entry.firewalls.extend(unique)
-    _check_counts(f"instance {entry.name}, with all its firewalls,", inbound=len(allow), outbound=len(allow_out(entry)))
-    entry.network_policy.ClearField("ingress")
-    entry.network_policy.ingress.extend(rules.ingress(allow or _CLOSED))
-    sync_outbound_rules(entry)
+    spec.ClearField("firewalls")
+    spec.firewalls.extend(unique)
+    _check_counts(f"instance {spec.name}, with all its firewalls,", inbound=len(allow), outbound=len(allow_out(spec)))
+    spec.network_policy.ClearField("ingress")
+    spec.network_policy.ingress.extend(rules.ingress(allow or _CLOSED))
+    sync_outbound_rules(spec)
 
 
-def sync_outbound_rules(entry: messages.InstanceSpec) -> None:
-    """Let a spec's outbound rules follow its firewalls. The provider's come first, and stay."""
-    egress = rules.egress(rules.deny_out_texts(entry.network_policy), allow_out(entry))
-    if egress != list(entry.network_policy.egress):
-        entry.network_policy.ClearField("egress")
-        entry.network_policy.egress.extend(egress)
+def sync_outbound_rules(spec: messages.InstanceSpec) -> None:
+    """Rebuild a spec's outbound rules from its firewalls. The provider's `deny_out` rules stay, and come first."""
+    egress = rules.egress(rules.deny_out_texts(spec.network_policy), allow_out(spec))
+    if egress != list(spec.network_policy.egress):
+        spec.network_policy.ClearField("egress")
+        spec.network_policy.egress.extend(egress)
 
 
-def allow_out(entry: messages.InstanceSpec) -> Sequence[str]:
+def allow_out(spec: messages.InstanceSpec) -> Sequence[str]:
     """Return what any firewall of an instance lets out. Without firewalls, that is everything."""
-    texts = dict.fromkeys(text.removeprefix(OUT) for copy in entry.firewalls for text in outbound_of(copy))
-    if not entry.firewalls or "all" in texts or texts.keys() >= {"all@0.0.0.0/0", "all@::/0"}:
+    texts = dict.fromkeys(text.removeprefix(OUT) for copy in spec.firewalls for text in outbound_of(copy))
+    allows_everything = "all" in texts or texts.keys() >= {"all@0.0.0.0/0", "all@::/0"}
+    if not spec.firewalls or allows_everything:
         return rules.EVERYTHING
     return list(texts) or _NOWHERE
 
@@ -196,10 +205,10 @@ def outbound_of(copy: messages.InstanceFirewall) -> list[str]:
     return [OUT + text for text in copy.allow_out] if copy.limits_outbound else [_ALL_OUT]
 
 
-def update_firewall_copies(entry: messages.InstanceSpec, *changed: Firewall) -> None:
+def update_firewall_copies(spec: messages.InstanceSpec, *changed: Firewall) -> None:
     """Update an instance's spec with the current versions of these firewalls."""
     copies = {firewall.firewall_id: firewall.copy for firewall in changed}
-    set_firewalls(entry, [copies.get(firewall.firewall_id, firewall) for firewall in entry.firewalls])
+    set_firewalls(spec, [copies.get(old_copy.firewall_id, old_copy) for old_copy in spec.firewalls])
 
 
 def has_removed_rule(copy: messages.InstanceFirewall, firewall: Firewall) -> bool:
@@ -219,51 +228,51 @@ def without_removed_rules(copy: messages.InstanceFirewall, firewall: Firewall) -
     )
 
 
-def has_differing_copy(entry: messages.InstanceSpec, firewall: Firewall) -> bool:
+def has_differing_copy(spec: messages.InstanceSpec, firewall: Firewall) -> bool:
     """Return whether an instance is a member of a firewall, but its copy differs from the firewall."""
-    is_member = entry.owner == firewall.owner and firewall.firewall_id in memberships(entry)
-    return is_member and find_copy(entry, firewall.firewall_id) != firewall.copy
+    is_member = spec.owner == firewall.owner and firewall.firewall_id in memberships(spec)
+    return is_member and find_copy(spec, firewall.firewall_id) != firewall.copy
 
 
-def has_outdated_copy(entry: messages.InstanceSpec, firewall: Firewall) -> bool:
+def has_outdated_copy(spec: messages.InstanceSpec, firewall: Firewall) -> bool:
     """Return whether an instance is a member of a firewall, and has an older version of it."""
-    return has_differing_copy(entry, firewall) and memberships(entry)[firewall.firewall_id] < firewall.changed_at_ms
+    return has_differing_copy(spec, firewall) and memberships(spec)[firewall.firewall_id] < firewall.changed_at_ms
 
 
-def find_copy(entry: messages.InstanceSpec, firewall_id: str) -> messages.InstanceFirewall | None:
+def find_copy(spec: messages.InstanceSpec, firewall_id: str) -> messages.InstanceFirewall | None:
     """Return a spec's copy of a firewall. None: it is no member."""
-    return next((firewall for firewall in entry.firewalls if firewall.firewall_id == firewall_id), None)
+    return next((firewall for firewall in spec.firewalls if firewall.firewall_id == firewall_id), None)
 
 
-def memberships(entry: messages.InstanceSpec) -> dict[str, int]:
+def memberships(spec: messages.InstanceSpec) -> dict[str, int]:
     """Return the version of each firewall that an instance uses, by id. It leaves them as soon as it is `deleting`."""
-    is_deleted = entry.state == messages.INSTANCE_STATE_DELETED
-    return {} if is_deleted else {firewall.firewall_id: firewall.changed_at_ms for firewall in entry.firewalls}
+    is_deleted = spec.state == messages.INSTANCE_STATE_DELETED
+    return {} if is_deleted else {firewall.firewall_id: firewall.changed_at_ms for firewall in spec.firewalls}
 
 
-def source_firewall_names(entry: messages.InstanceSpec) -> set[str]:
+def source_firewall_names(spec: messages.InstanceSpec) -> set[str]:
     """Return the names of the firewalls that an instance's rules name."""
-    if entry.state == messages.INSTANCE_STATE_DELETED:
+    if spec.state == messages.INSTANCE_STATE_DELETED:
         return set()
-    return {rule.firewall for rule in (*entry.network_policy.ingress, *entry.network_policy.egress) if rule.firewall}
+    return {rule.firewall for rule in (*spec.network_policy.ingress, *spec.network_policy.egress) if rule.firewall}
 
 
-def prefixes_of(entry: messages.InstanceSpec) -> dict[str, list[str]]:
+def prefixes_of(spec: messages.InstanceSpec) -> dict[str, list[str]]:
     """Return a member's addresses by the id of their private network, and its public ones under an empty text."""
-    private = {nic.network_id: private_cards.allowed_source_prefixes(nic) for nic in entry.private_cards}
-    return {"": list(map(str, blocks.public_leases(entry))), **private}
+    private = {nic.network_id: private_cards.allowed_source_prefixes(nic) for nic in spec.private_cards}
+    return {"": list(map(str, blocks.public_leases(spec))), **private}
 
 
-def remove_firewall_source_rules(entry: messages.InstanceSpec) -> None:
+def remove_firewall_source_rules(spec: messages.InstanceSpec) -> None:
     """Remove the inbound rules that name a firewall, without opening anything."""
-    if source_firewall_names(entry):
-        kept = [rules.format_rule(rule) for rule in entry.network_policy.ingress if not rule.firewall]
-        entry.network_policy.ClearField("ingress")
-        entry.network_policy.ingress.extend(rules.ingress(kept or _CLOSED))
+    if source_firewall_names(spec):
+        kept = [rules.format_rule(rule) for rule in spec.network_policy.ingress if not rule.firewall]
+        spec.network_policy.ClearField("ingress")
+        spec.network_policy.ingress.extend(rules.ingress(kept or _CLOSED))
 
 
 def check_no_rules_beside_firewalls(
-    entry: messages.InstanceSpec, *, allow: Sequence[str] | None, names: Sequence[str] | None
+    spec: messages.InstanceSpec, *, allow: Sequence[str] | None, names: Sequence[str] | None
 ) -> None:
     """Refuse new inbound rules for an instance with firewalls, because a firewall's next change would erase them.
 
@@ -272,46 +281,48 @@ def check_no_rules_beside_firewalls(
     if names and allow:
         problem = "an instance has either named firewalls or rules of its own"
         raise refuse(Reason.BAD_REQUEST, problem, fix="leave out --allow or --firewall", customer_fix="choose one")
-    keeps_firewalls = entry.firewalls and names is None
-    if keeps_firewalls and allow is not None and rules.ingress(allow) != list(entry.network_policy.ingress):
-        named = ", ".join(firewall.name for firewall in entry.firewalls)
+    keeps_firewalls = spec.firewalls and names is None
+    if keeps_firewalls and allow is not None and rules.ingress(allow) != list(spec.network_policy.ingress):
+        named = ", ".join(firewall.name for firewall in spec.firewalls)
         raise conflict(
             Code.WRONG_STATE,
-            f"instance {entry.name} gets its inbound rules from the firewall {named}",
+            f"instance {spec.name} gets its inbound rules from the firewall {named}",
             "change that with `better-compute firewalls set`, or add --firewall none",
             customer_fix="change that firewall, or detach it",
         )
 
 
 def plan_membership_change(
-    entry: messages.InstanceSpec, *, add: Sequence[str], remove: Sequence[str]
+    spec: messages.InstanceSpec, *, add: Sequence[str], remove: Sequence[str]
 ) -> tuple[list[str], Sequence[str] | None]:
     """Return an instance's firewalls (ids or names) and own inbound rules after adding and removing firewalls.
 
     The own rules are None while a firewall remains. Otherwise they close all ports.
     """
-    own = [] if entry.firewalls else rules.allow_texts(entry.network_policy)
-    if add and set(own) - set(_CLOSED):
+    own_rules = [] if spec.firewalls else rules.allow_texts(spec.network_policy)
+    own_rules_open_ports = bool(set(own_rules) - set(_CLOSED))
+    if add and own_rules_open_ports:
         raise conflict(
             Code.WRONG_STATE,
-            f"instance {entry.name} has rules of its own ({', '.join(own)}), which a firewall would erase",
+            f"instance {spec.name} has rules of its own ({', '.join(own_rules)}), which a firewall would erase",
             "replace them with --firewall",
             customer_fix="remove those first",
         )
     # A firewall may be given by its name or by its id.
-    ids = {key: firewall.firewall_id for firewall in entry.firewalls for key in (firewall.name, firewall.firewall_id)}
+    ids = {key: firewall.firewall_id for firewall in spec.firewalls for key in (firewall.name, firewall.firewall_id)}
     if unknown := [name for name in remove if name.lower() not in ids]:
-        fix = f"it has {', '.join(firewall.name for firewall in entry.firewalls) or 'none'}"
-        raise refuse(Reason.NOT_FOUND, f"instance {entry.name} has no firewall {shown(unknown[0])}", fix=fix)
+        fix = f"it has {', '.join(firewall.name for firewall in spec.firewalls) or 'none'}"
+        raise refuse(Reason.NOT_FOUND, f"instance {spec.name} has no firewall {shown(unknown[0])}", fix=fix)
     removed = {ids[name.lower()] for name in remove}
-    names = [*(firewall.firewall_id for firewall in entry.firewalls if firewall.firewall_id not in removed), *add]
-    return names, None if names else _CLOSED
+    kept_ids = [firewall.firewall_id for firewall in spec.firewalls if firewall.firewall_id not in removed]
+    ids_and_names = [*kept_ids, *add]
+    return ids_and_names, (None if ids_and_names else _CLOSED)
 
 
-def are_valid(entry: messages.InstanceSpec) -> bool:
+def are_valid(spec: messages.InstanceSpec) -> bool:
     """Return whether a spec's firewalls are such as a request makes. Raises `Refused` for a bad rule or title."""
-    are_distinct = len({copy.firewall_id for copy in entry.firewalls}) == len(entry.firewalls)
-    return are_distinct and all(map(_is_valid_copy, entry.firewalls))
+    are_distinct = len({copy.firewall_id for copy in spec.firewalls}) == len(spec.firewalls)
+    return are_distinct and all(map(_is_valid_copy, spec.firewalls))
 
 
 def _is_valid_copy(copy: messages.InstanceFirewall) -> bool:
@@ -330,8 +341,8 @@ def _is_valid_copy(copy: messages.InstanceFirewall) -> bool:
 def _with_rules(present: Mapping[str, str], added: Rules, *, known: Mapping[str, str]) -> dict[str, str]:
     """Return `present` with `added`. A rule without a description keeps the one from `present` or from `known`."""
     merged = dict(present)
-    for typed, description in added:
-        text = _normalized(typed)
+    for raw_text, description in added:
+        text = _normalized(raw_text)
         merged[text] = merged.get(text, known.get(text, "")) if description is None else description
     return merged
 
@@ -351,7 +362,7 @@ def _without_rules(present: Mapping[str, str], removed: Sequence[str], *, firewa
 
 def _check_new(added: Rules, present: Mapping[str, str], *, firewall_name: str) -> None:
     """Refuse to add a rule that the firewall has already."""
-    if duplicates := [text for typed, _ in added if (text := _normalized(typed)) in present]:
+    if duplicates := [text for raw_text, _ in added if (text := _normalized(raw_text)) in present]:
         raise conflict(
             Code.NOTHING_TO_DO, f"firewall {firewall_name} has the rule {duplicates[0]} already", "leave it out"
         )

@@ -33,9 +33,9 @@ __all__ = [
     "prefix_of",
 ]
 
-_LENGTHS: Final = {4: (32,), 6: (64, 112, 128)}
-_WORD: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
-_ORDERED: Final = re.compile(r"order-[0-9a-f]{12}")
+_PREFIX_LENGTHS_BY_VERSION: Final = {4: (32,), 6: (64, 112, 128)}
+_NAME: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
+_ORDERED_NAME: Final = re.compile(r"order-[0-9a-f]{12}")
 
 
 def new_ordered_address_name(random_bytes: Callable[[int], bytes]) -> str:
@@ -45,7 +45,7 @@ def new_ordered_address_name(random_bytes: Callable[[int], bytes]) -> str:
 
 def is_ordered(name: str) -> bool:
     """Return whether an address was sold with its instance."""
-    return bool(_ORDERED.fullmatch(name))
+    return bool(_ORDERED_NAME.fullmatch(name))
 
 
 def list_ordered_addresses(entry: messages.InstanceSpec) -> list[messages.FloatingAddress]:
@@ -62,7 +62,7 @@ def prefix_of(text: str) -> Lease | None:
     """Return the lease that a spec names. None: no network gives out such a one."""
     with contextlib.suppress(ValueError, Refused):
         found = ip_network(text)
-        if str(found) == text and found.prefixlen in _LENGTHS[found.version]:
+        if str(found) == text and found.prefixlen in _PREFIX_LENGTHS_BY_VERSION[found.version]:
             parse_span(text)  # refuses what no router forwards
             return found
     return None
@@ -92,7 +92,7 @@ def guest_command(prefix: Lease) -> str:
 
 
 def first_leases(entry: messages.InstanceSpec) -> list[Lease]:
-    """Return the leases that an instance has from its own network."""
+    """Return all leases that an instance has from its own network. "First" sets them apart from floating ones."""
     return [found for network in entry.networks for text in network.addresses if (found := lease_of(text))]
 
 
@@ -105,6 +105,7 @@ def public_leases(entry: messages.InstanceSpec) -> list[Lease]:
 
 def is_gateway(entry: messages.InstanceSpec, prefix: Lease) -> bool:
     """Return whether a guest has an address as its gateway. An imported one has kept its old gateway."""
+    # A guest's gateway is the other half of its own address's /31.
     return pair_of(prefix) in first_leases(entry) and not entry.networks[0].imported
 
 
@@ -130,10 +131,11 @@ def find_nat_address(entry: messages.InstanceSpec) -> Lease | None:
 
 
 def check_fits(entry: messages.InstanceSpec, prefix: Lease, *, nat: bool = False) -> None:
-    """Refuse an address that an instance's guest could not use."""
-    own, address = first_leases(entry), address_in(prefix)
-    is_assigned = has(entry, prefix)
-    if all(lease.version != prefix.version for lease in own):
+    """Refuse an address that an instance's guest could not use. With `nat`, its host is to translate the address."""
+    own_ip_versions = {lease.version for lease in first_leases(entry)}
+    address = address_in(prefix)
+    is_assigned = has(entry, prefix)  # then the request only repeats or changes an assignment
+    if prefix.version not in own_ip_versions:
         problem = f"has no IPv{prefix.version} address of its own, to which {address} could be routed"
         fix = "choose an instance in a network that has both versions"
     # A guest with `single_nic` has only private NICs, so it can answer only by their gateway, which is IPv4.
@@ -176,4 +178,4 @@ def _is_valid_address(address: messages.FloatingAddress, *, guest_ip_versions: C
         return False
     if address.nat and prefix.version != 4:
         return False
-    return all(map(_WORD.fullmatch, (address.name, address.network)))
+    return all(map(_NAME.fullmatch, (address.name, address.network)))

@@ -1,6 +1,6 @@
 """What may reach an instance, as its host enforces it in `daemon.instances.network.forward_rules`.
 
-An `entry` is an instance's spec. With its `ssh_host_only`, only the instance's host can reach port 22.
+If an instance's spec has `ssh_host_only`, only the instance's host can reach port 22.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from bettercompute.vms.network import blocks, rules
 __all__: list[str] = []
 
 _SSH_PORT: Final = 22
-_FIRST_AND_LAST_PORT: Final = (1, 65_535)
+_PORT_MAX: Final = 65_535
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,10 +54,10 @@ class InboundChange:
         return self.after.everything and not self.before.everything
 
 
-def of_instance(entry: messages.InstanceSpec) -> Inbound:
+def of_instance(spec: messages.InstanceSpec) -> Inbound:
     """Return what is open under a spec."""
-    allowed = list(entry.network_policy.ingress)
-    public = bool(blocks.public_leases(entry))
+    allowed = list(spec.network_policy.ingress)
+    public = bool(blocks.public_leases(spec))
     # Without any inbound rule, a public IP address is completely open.
     if public and not allowed:
         allowed = rules.ingress(["all"])
@@ -65,17 +65,17 @@ def of_instance(entry: messages.InstanceSpec) -> Inbound:
     # unless an inbound rule covers it, or `ssh_host_only` reserves it.
     published = [
         messages.NetworkRule(protocol=port.protocol, port_min=port.guest_port)
-        for port in entry.ports
+        for port in spec.ports
         if not any(_covers(rule, port.protocol, port.guest_port) for rule in allowed)
-        and not (entry.ssh_host_only and (port.protocol, port.guest_port) == ("tcp", _SSH_PORT))
+        and not (spec.ssh_host_only and (port.protocol, port.guest_port) == ("tcp", _SSH_PORT))
     ]
-    found = _inbound([*allowed, *published], public=public, ssh_host_only=entry.ssh_host_only)
+    found = _summarize_rules([*allowed, *published], public=public, ssh_host_only=spec.ssh_host_only)
     return replace(found, published=tuple(map(rules.format_rule, published)))
 
 
 def of_rules(allow: Sequence[str]) -> Inbound:
     """Return what a firewall with these rules opens at a public IP address."""
-    return _inbound(rules.ingress(allow), public=True, ssh_host_only=False)
+    return _summarize_rules(rules.ingress(allow), public=True, ssh_host_only=False)
 
 
 def change_of(before: messages.InstanceSpec, after: messages.InstanceSpec) -> InboundChange:
@@ -85,18 +85,15 @@ def change_of(before: messages.InstanceSpec, after: messages.InstanceSpec) -> In
     )
 
 
-def _inbound(allowed: Sequence[messages.NetworkRule], *, public: bool, ssh_host_only: bool) -> Inbound:
+def _summarize_rules(allowed: Sequence[messages.NetworkRule], *, public: bool, ssh_host_only: bool) -> Inbound:
     # ICMP always reaches a public IP address.
     texts = list(dict.fromkeys([*map(rules.format_rule, allowed), *(["icmp"] if public else [])]))
-    for_ssh = [rule for rule in allowed if _covers(rule, "tcp", _SSH_PORT) and not ssh_host_only]
+    ssh_rules = [rule for rule in allowed if _covers(rule, "tcp", _SSH_PORT) and not ssh_host_only]
     return Inbound(
         open=["all"] if "all" in texts else texts,
         public=public,
-        everything=any(
-            _allows_any_source(rule) and all(_covers(rule, "tcp", port) for port in _FIRST_AND_LAST_PORT)
-            for rule in allowed
-        ),
-        ssh="open" if any(map(_allows_any_source, for_ssh)) else "restricted" if for_ssh else "closed",
+        everything=any(_allows_any_source(rule) and _covers_all_tcp_ports(rule) for rule in allowed),
+        ssh="open" if any(map(_allows_any_source, ssh_rules)) else "restricted" if ssh_rules else "closed",
     )
 
 
@@ -104,6 +101,10 @@ def _covers(rule: messages.NetworkRule, protocol: str, port: int) -> bool:
     # A rule without `port_min` covers all ports, and one without a protocol covers all protocols.
     has_port = not rule.port_min or rule.port_min <= port <= (rule.port_max or rule.port_min)
     return rule.protocol in ("", protocol) and has_port
+
+
+def _covers_all_tcp_ports(rule: messages.NetworkRule) -> bool:
+    return _covers(rule, "tcp", 1) and _covers(rule, "tcp", _PORT_MAX)  # a rule has one range, without gaps
 
 
 def _allows_any_source(rule: messages.NetworkRule) -> bool:

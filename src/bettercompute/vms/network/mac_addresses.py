@@ -1,8 +1,8 @@
 """The MAC addresses to which an upstream has bound public IPv4 addresses. See docs/vms/mac-addresses.md.
 
 The upstream is the provider of the hosts' network, such as OVHcloud or Hetzner. A binding is its rule that an IP
-address must use a certain MAC address, usually on a certain host. A wish is a requested binding. A `Lease` is here a
-single IPv4 address, as a /32 network.
+address must use a certain MAC address, usually on a certain host. A `Lease` is here a single IPv4 address, as a /32
+network.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Binding(NamedTuple):
         return self.node_id in ("", node_id)
 
     def __str__(self) -> str:
-        host = self.node_id and f" on {self.node_id}"
+        host = f" on {self.node_id}" if self.node_id else ""
         return f"{self.address.network_address} is bound to the MAC address {self.mac_address}{host}"
 
     @property
@@ -81,8 +81,11 @@ def parse_mac_address(text: str) -> str:
 
 def parse_address(text: str) -> Lease:
     """Return one IPv4 address, which may have /32."""
-    # The last of `leases_around` is the single address.
-    found = addresses.parse_span(text) if "/" in text else addresses.span_of(addresses.leases_around(text)[-1])
+    if "/" in text:
+        found = addresses.parse_span(text)
+    else:
+        *_, single_address = addresses.leases_around(text)  # the smallest lease comes last
+        found = addresses.span_of(single_address)
     if found.version != 4 or found.first != found.last:
         fix = "only a single IPv4 address can have its own MAC address"
         raise refuse(Reason.BAD_REQUEST, f"{shown(text)} is not one IPv4 address", fix=fix)
@@ -95,99 +98,105 @@ def is_from_provider(mac_address: str) -> bool:
 
 
 def resolve_bindings(
-    wishes: Sequence[BindingRequest], known: Mapping[Lease, Binding], hosts: Mapping[Lease, str]
+    requests: Sequence[BindingRequest], known: Mapping[Lease, Binding], hosts: Mapping[Lease, str]
 ) -> list[Binding]:
     """Return the bindings after a request, also of the other addresses of each MAC address, which move with it.
 
     `known` has the stored bindings of the requested IP addresses and their MAC addresses. `hosts` has the host of each
     address that is in use.
     """
-    wished = _wishes_by_address(wishes, known)
-    wishes_by_mac: dict[str, list[BindingRequest]] = {}
-    for wish in wished.values():
-        wishes_by_mac.setdefault(wish.mac_address or "", []).append(wish)
-    unnamed_by_mac: dict[str, list[Binding]] = {}  # the stored bindings that the request does not name
+    requested = _requests_by_address(requests, known)
+    requests_by_mac: dict[str, list[BindingRequest]] = {}
+    for request in requested.values():
+        requests_by_mac.setdefault(request.mac_address or "", []).append(request)
+    others_by_mac: dict[str, list[Binding]] = {}  # the stored bindings that the request does not name
     for binding in known.values():
-        if binding.address not in wished:
-            unnamed_by_mac.setdefault(binding.mac_address, []).append(binding)
+        if binding.address not in requested:
+            others_by_mac.setdefault(binding.mac_address, []).append(binding)
     found = []
-    for mac_address, named in wishes_by_mac.items():
-        unnamed = unnamed_by_mac.get(mac_address, [])
-        node_id = _host_of(mac_address, named, unnamed, known, hosts)
-        found += [Binding(address, mac_address, node_id) for address, *_ in (*named, *unnamed)]
+    for mac_address, mac_requests in requests_by_mac.items():
+        other_bindings = others_by_mac.get(mac_address, [])
+        node_id = _choose_host(mac_address, mac_requests, other_bindings, known, hosts)
+        found += [Binding(address, mac_address, node_id) for address, *_ in (*mac_requests, *other_bindings)]
     return sorted(found)
 
 
-def _wishes_by_address(wishes: Sequence[BindingRequest], known: Mapping[Lease, Binding]) -> dict[Lease, BindingRequest]:
-    """Return one wish for each IP address. A wish without a MAC address gets the stored one."""
-    wished: dict[Lease, BindingRequest] = {}
-    for wish in wishes:
-        completed = wish
-        if wish.mac_address is None:
-            if wish.address not in known:
-                problem = f"{wish.address.network_address} has no MAC address yet"
+def _requests_by_address(
+    requests: Sequence[BindingRequest], known: Mapping[Lease, Binding]
+) -> dict[Lease, BindingRequest]:
+    """Return one request for each IP address. A request without a MAC address gets the stored one."""
+    requested: dict[Lease, BindingRequest] = {}
+    for request in requests:
+        completed = request
+        if request.mac_address is None:
+            if request.address not in known:
+                problem = f"{request.address.network_address} has no MAC address yet"
                 raise refuse(Reason.BAD_REQUEST, problem, fix="give the one that your upstream shows")
-            completed = wish._replace(mac_address=known[wish.address].mac_address)
-        if wish.address in wished and wished[wish.address] != completed:
-            problem = f"{wish.address.network_address} is given twice, with different MAC addresses or hosts"
+            completed = request._replace(mac_address=known[request.address].mac_address)
+        if request.address in requested and requested[request.address] != completed:
+            problem = f"{request.address.network_address} is given twice, with different MAC addresses or hosts"
             raise refuse(Reason.BAD_REQUEST, problem, fix="keep one")
-        wished[wish.address] = completed
-    return wished
+        requested[request.address] = completed
+    return requested
 
 
-def _host_of(
+def _choose_host(
     mac_address: str,
-    wishes: Sequence[BindingRequest],
+    requests: Sequence[BindingRequest],
     other_bindings: Sequence[Binding],
     known: Mapping[Lease, Binding],
     hosts: Mapping[Lease, str],
 ) -> str:
-    """Return the single host of a MAC address. With two, the upstream's switch would send all its packets to one."""
-    before = [known[wish.address] for wish in wishes if wish.address in known]
-    node_ids = {wish.node_id for wish in wishes if wish.node_id is not None}
-    # Adding an IP address to a MAC address must not move that MAC's other IP addresses to another host, because a
-    # different host is then more likely a typing mistake.
-    names_bound_address = any(binding.mac_address == mac_address for binding in before)
+    """Return the single host of a MAC address. With two, the upstream's switch would send all its packets to one.
+
+    `requests` are those for this MAC address, and `other_bindings` are its stored bindings that they do not name.
+    """
+    former_bindings = [known[request.address] for request in requests if request.address in known]
+    node_ids = {request.node_id for request in requests if request.node_id is not None}
+    # A request that gives a bound IP address another host moves the MAC address there, with all its IP addresses.
+    # One that only adds an IP address does not: another host is then likely a typing mistake, and is refused below.
+    names_bound_address = any(binding.mac_address == mac_address for binding in former_bindings)
     may_move_others = bool(node_ids) and names_bound_address
     if not may_move_others:
         node_ids |= {binding.node_id for binding in other_bindings}
     # Take the hosts found so far, or else those of the earlier bindings, or else those where the addresses are in use.
     candidates = (
         node_ids
-        or {binding.node_id for binding in before}
-        or {hosts[wish.address] for wish in wishes if wish.address in hosts}
+        or {binding.node_id for binding in former_bindings}
+        or {hosts[request.address] for request in requests if request.address in hosts}
     )
-    leases = sorted(address for address, *_ in (*wishes, *other_bindings))
+    leases = sorted(address for address, *_ in (*requests, *other_bindings))
     listed = " and ".join(str(lease.network_address) for lease in leases[:2]) + (" and more" if len(leases) > 2 else "")
     if not candidates:
         fix = "give --node with the host that your upstream has bound it to, or `--node any`"
         raise refuse(Reason.BAD_REQUEST, f"the host of {listed} is not known", fix=fix)
     # An empty host means any host, which is allowed only for a MAC address with a single IP address.
-    if len(candidates) > 1 or (len(leases) > 1 and candidates == {""}):
+    is_shared_on_any_host = len(leases) > 1 and candidates == {""}
+    if len(candidates) > 1 or is_shared_on_any_host:
         on = " and ".join(sorted(candidate or "any host" for candidate in candidates)[:2])
         problem = f"{listed} would share the MAC address {mac_address} on {on}"
         raise conflict(Code.ADDRESS_TAKEN, problem, "give them one host, or different MAC addresses")
     return candidates.pop()
 
 
-def mac_addresses_by_lease(entry: messages.InstanceSpec) -> dict[Lease, str]:
+def mac_addresses_by_lease(spec: messages.InstanceSpec) -> dict[Lease, str]:
     """Return the MAC addresses that an instance's host uses."""
-    return {parse_address(upstream_mac.address): upstream_mac.mac_address for upstream_mac in entry.upstream_macs}
+    return {parse_address(upstream_mac.address): upstream_mac.mac_address for upstream_mac in spec.upstream_macs}
 
 
-def are_valid(entry: messages.InstanceSpec) -> bool:
+def are_valid(spec: messages.InstanceSpec) -> bool:
     """Return whether a spec's MAC addresses are as the control plane writes them."""
     try:
-        by_lease = mac_addresses_by_lease(entry)
+        by_lease = mac_addresses_by_lease(spec)
         normalized = {str(lease.network_address): parse_mac_address(mac) for lease, mac in by_lease.items()}
     except Refused:
         return False
-    stored = [(upstream_mac.address, upstream_mac.mac_address) for upstream_mac in entry.upstream_macs]
+    stored = [(upstream_mac.address, upstream_mac.mac_address) for upstream_mac in spec.upstream_macs]
     return list(normalized.items()) == stored
 
 
-def set_bindings(entry: messages.InstanceSpec, bindings: Iterable[Binding]) -> None:
+def set_bindings(spec: messages.InstanceSpec, bindings: Iterable[Binding]) -> None:
     """Replace the MAC addresses of a spec."""
-    del entry.upstream_macs[:]
+    del spec.upstream_macs[:]
     for binding in sorted(bindings):
-        entry.upstream_macs.add(address=str(binding.address.network_address), mac_address=binding.mac_address)
+        spec.upstream_macs.add(address=str(binding.address.network_address), mac_address=binding.mac_address)

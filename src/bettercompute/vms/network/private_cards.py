@@ -46,11 +46,11 @@ HOST_LINK: Final = "169.254.0.0/16"
 """Where a guest with only private NICs finds its host's tunnels, DHCP and metadata, also without a router."""
 
 _ETHERNET_MTU: Final = 1_500
-_PRIVATE: Final = tuple(map(IPv4Network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10")))
+_PRIVATE_RANGES: Final = tuple(map(IPv4Network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10")))
 _PREFIX_LENGTHS: Final = range(16, 30)
 _CIDR: Final = re.compile(r"[0-9.]{7,15}/[0-9]{2}")
 _UNICAST: Final = re.compile(r"[0-9a-f][02468ace](?::[0-9a-f]{2}){5}")
-_WORD: Final = re.compile(r"[a-z0-9-]{1,63}")
+_NAME_OR_ID: Final = re.compile(r"[a-z0-9-]{1,63}")
 
 
 class Filtering(NamedTuple):
@@ -60,16 +60,20 @@ class Filtering(NamedTuple):
     allowed_addresses: tuple[str, ...] = ()
 
 
-def parse_filtering_options(wish: str) -> Filtering | None:
-    """Return what the options of a request such as `backend=10.0.0.5+10.0.0.100` ask for. None: it has no options."""
-    if not (options := [option.strip() for option in wish.lower().split("+")[1:]]):
+def parse_filtering_options(text: str) -> Filtering | None:
+    """Parse the options after each `+` in `NETWORK[=ADDRESS]+OPTION...`. None: there are no options.
+
+    An option is `filtered`, `unfiltered`, or a further allowed source, as in `backend=10.0.0.5+10.0.0.100`.
+    """
+    if not (options := [option.strip() for option in text.lower().split("+")[1:]]):
         return None
     if options == ["unfiltered"]:
         return Filtering(filtered=False)
     prefixes = tuple(dict.fromkeys(_normalize_prefix(option) for option in options if option != "filtered"))
-    if not all(prefixes) or len(prefixes) > MAX_ALLOWED_ADDRESSES:
+    has_invalid_prefix = "" in prefixes
+    if has_invalid_prefix or len(prefixes) > MAX_ALLOWED_ADDRESSES:
         fix = f"write +unfiltered, +filtered, or up to {MAX_ALLOWED_ADDRESSES} IPv4 sources such as +10.0.0.64/28"
-        raise refuse(Reason.BAD_REQUEST, f"{shown(wish)} has options that no private NIC takes: {fix}")
+        raise refuse(Reason.BAD_REQUEST, f"{shown(text)} has options that no private NIC takes: {fix}")
     return Filtering(filtered=True, allowed_addresses=prefixes)
 
 
@@ -139,6 +143,7 @@ def choose_address(
 
 def check_apart(entry: messages.InstanceSpec, within: IPv4Network, *, name: str) -> None:
     """Refuse a range that overlaps one which the guest has already."""
+    # Each is a network's name and an address. A guest with `single_nic` never sees those of `entry.networks`.
     in_use = [
         (network.name, address) for network in entry.networks for address in network.addresses if not entry.single_nic
     ]
@@ -203,29 +208,32 @@ def _is_gateway_in_own_subnet(nic: messages.PrivateCard) -> bool:
 def are_valid(entry: messages.InstanceSpec) -> bool:
     """Return whether a spec's NICs are as the control plane writes them."""
     nics = entry.private_cards
-    gateways_max = 1 if entry.single_nic else 0
+    gateways_max = 1 if entry.single_nic else 0  # any other guest has its default route on its first NIC
     if sum(1 for nic in nics if nic.gateway) > gateways_max:
         return False
     if entry.single_nic and not entry.private_only:
         return False
     are_distinct = len(nics) == len({nic.slot for nic in nics}) == len({nic.network_id for nic in nics})
-    return are_distinct and all(
+    return are_distinct and all(map(_is_valid_nic, nics))
+
+
+def _is_valid_nic(nic: messages.PrivateCard) -> bool:
+    return bool(
         nic.slot < MAX_PRIVATE_CARDS
-        and _WORD.fullmatch(nic.network_id)
-        and _WORD.fullmatch(nic.name)
-        and all(_WORD.fullmatch(key) for key in (nic.router_id, nic.reservation_id) if key)
+        and _NAME_OR_ID.fullmatch(nic.network_id)
+        and _NAME_OR_ID.fullmatch(nic.name)
+        and all(_NAME_OR_ID.fullmatch(key) for key in (nic.router_id, nic.reservation_id) if key)
         and all(map(_parse_private_interface, (nic.address, *nic.other_ranges)))
         and (not nic.gateway or _is_gateway_in_own_subnet(nic))
         and (not nic.mac_address or can_keep_mac_address(nic.mac_address))
         and all(text and _normalize_prefix(text) == text for text in nic.allowed_addresses)
         and MTU_MIN <= mtu_of(nic) <= MTU_MAX
-        for nic in nics
     )
 
 
 def is_network_name(text: str) -> bool:
     """Return whether a private network could have this name."""
-    return _WORD.fullmatch(text) is not None
+    return _NAME_OR_ID.fullmatch(text) is not None
 
 
 def can_keep_mac_address(mac: str) -> bool:
@@ -259,5 +267,5 @@ def _parse_private_interface(text: str) -> IPv4Interface | None:
         found = IPv4Interface(text)
     except ValueError:
         return None
-    is_private = any(found.ip in block for block in _PRIVATE)
+    is_private = any(found.ip in block for block in _PRIVATE_RANGES)
     return found if is_private and found.network.prefixlen in _PREFIX_LENGTHS else None

@@ -4,7 +4,7 @@ Zones are not stored. The upstream (the provider of the IP addresses) decides by
 zone's name says which addresses are in it.
 So one range can span many zones, and many networks can share one.
 
-The number of an address is that address as an integer. The parameter `one` is a range of IP addresses.
+The number of an address is that address as an integer.
 """
 
 from __future__ import annotations
@@ -85,15 +85,16 @@ def parse_authority(nameservers: Sequence[str], contact: str) -> Authority:
     return Authority(nameservers=names, mailbox=user.replace(".", "\\.") + f".{domain}")
 
 
-def zones_of(one: Range) -> set[Zone]:
+def zones_of(span: Range) -> set[Zone]:
     """Return the zones that cover a range most closely: /24s and whole /16s, or IPv6 at nibble boundaries."""
     zones = set()
-    for block in summarize_address_range(one.first, one.last):
+    for block in summarize_address_range(span.first, span.last):
         length = _zone_prefix_length(block)
+        # A /22 is split into four /24 zones, and a /26 lies in one.
         parts = block.subnets(new_prefix=length) if length >= block.prefixlen else [block.supernet(new_prefix=length)]
         for part in parts:
             labels = part.network_address.reverse_pointer.split(".")
-            zones.add(Zone(name=".".join(labels[_host_labels(part) :]), block=part))
+            zones.add(Zone(name=".".join(labels[_count_host_labels(part) :]), block=part))
     return zones
 
 
@@ -104,10 +105,10 @@ def _zone_prefix_length(block: Block) -> int:
     return min(4 * whole_nibbles, 64)  # no zone is smaller than a /64
 
 
-def default_names_in_zone(zone: Zone, one: Range, pattern: str) -> dict[int, str]:
+def default_names_in_zone(zone: Zone, span: Range, pattern: str) -> dict[int, str]:
     """Return the default name of every address that is in both an IPv4 zone and a range, by its number."""
-    first = max(int(one.first), int(zone.block.network_address))
-    last = min(int(one.last), int(zone.block.broadcast_address))
+    first = max(int(span.first), int(zone.block.network_address))
+    last = min(int(span.last), int(zone.block.broadcast_address))
     return {number: default_name(pattern, number=number, version=4) for number in range(first, last + 1)}
 
 
@@ -120,14 +121,16 @@ def render(zone: Zone, authority: Authority, names: Mapping[int, str], *, serial
         *(f"@ 3600 IN NS {name}." for name in authority.nameservers),
     ]
     numbers = sorted(names)
-    records = (f"{label} IN PTR {names[n]}." for n, label in zip(numbers, _labels(zone.block, numbers), strict=True))
+    labels = _relative_names(zone.block, numbers)
+    records = (f"{label} IN PTR {names[number]}." for number, label in zip(numbers, labels, strict=True))
     return HEADER + "\n".join([*head, *_apex_records(zone, names), *records, ""])
 
 
 def _apex_records(zone: Zone, names: Mapping[int, str]) -> list[str]:
     """Return the PTR record of a zone whose name is the reverse name of one address.
 
-    The name does not tell the delegation of that address from a classless zone that begins there, so serve both.
+    `64.113.0.203.in-addr.arpa` may be the delegation of 203.0.113.64 alone, which needs a PTR record at the apex, or a
+    classless zone that begins at that address. The name does not say which, so the file serves both.
     """
     first_label = zone.name.partition(".")[0]
     is_address = _CLASSLESS_IPV4.fullmatch(zone.name) and re.fullmatch(_OCTET, f"{first_label}.")
@@ -143,10 +146,11 @@ def next_zone_file(old: str, new: str) -> str | None:
     """
     if _SERIAL.sub(r"\1", old, count=1) == _SERIAL.sub(r"\1", new, count=1):
         return None
-    before, offered = serial_of(old), serial_of(new)
-    if before is None or offered is None or 0 < (offered - before) % 2**32 < 2**31:  # it is higher, by RFC 1982
+    old_serial, new_serial = serial_of(old), serial_of(new)
+    if old_serial is None or new_serial is None:
         return new
-    return _SERIAL.sub(rf"\g<1>{(before + 1) % 2**32}", new, count=1)
+    is_higher = 0 < (new_serial - old_serial) % 2**32 < 2**31  # serials wrap around (RFC 1982)
+    return new if is_higher else _SERIAL.sub(rf"\g<1>{(old_serial + 1) % 2**32}", new, count=1)
 
 
 def serial_of(text: str) -> int | None:
@@ -155,15 +159,15 @@ def serial_of(text: str) -> int | None:
     return None if found is None else int(found[2])
 
 
-def _host_labels(block: Block) -> int:
+def _count_host_labels(block: Block) -> int:
     """Return how many labels of an address's reverse name are below the zone of this block."""
     return (block.max_prefixlen - block.prefixlen) // (8 if block.version == 4 else 4)
 
 
-def _labels(block: Block, numbers: Iterable[int]) -> Iterable[str]:
+def _relative_names(block: Block, numbers: Iterable[int]) -> Iterable[str]:
     """Return the names of addresses relative to their zone."""
     if block.version == 6:
-        count = _host_labels(block)
+        count = _count_host_labels(block)
         return (".".join(f"{number:032x}"[::-1][:count]) for number in numbers)
     if block.prefixlen == 16:
         return (f"{number & 255}.{number >> 8 & 255}" for number in numbers)

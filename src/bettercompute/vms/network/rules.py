@@ -24,9 +24,9 @@ _RULE: Final = re.compile(
     r"(?:@(?P<peer>[0-9a-f.:/]{1,50})|@firewall(?P<version>[46])?:(?P<firewall>[a-z0-9-]{1,63}))?"
 )
 # The IP protocol numbers that a rule must write by name.
-_NAMED: Final = {0: "all", 1: "icmp", 6: "tcp", 17: "udp", 58: "icmp"}
+_PROTOCOL_NAMES: Final = {0: "all", 1: "icmp", 6: "tcp", 17: "udp", 58: "icmp"}
 _PROTOCOLS: Final = frozenset(
-    {"", "tcp", "udp", "icmp", *(str(number) for number in range(256) if number not in _NAMED)}
+    {"", "tcp", "udp", "icmp", *(str(number) for number in range(256) if number not in _PROTOCOL_NAMES)}
 )
 # A rule that names a firewall also gets this CIDR, which matches nobody. An older release ignores
 # `NetworkRule.firewall`, and would apply a rule without any CIDR to every address.
@@ -46,8 +46,8 @@ def parse_rule(text: str, *, allow: bool = True) -> messages.NetworkRule:
     number, icmp_type, icmp_code = (int(digits) if digits else None for digits in parts.group("number", "type", "code"))
     if max(number or 0, icmp_type or 0, icmp_code or 0) > _BYTE_MAX:
         raise _refuse(text, f"protocol numbers, ICMP types and their codes go up to {_BYTE_MAX}")
-    if number in _NAMED:
-        raise _refuse(text, f"write {_NAMED[number]} for this protocol")
+    if number in _PROTOCOL_NAMES:
+        raise _refuse(text, f"write {_PROTOCOL_NAMES[number]} for this protocol")
     protocol = parts["protocol"] or parts["icmp"] or str(number)
     rule = messages.NetworkRule(
         protocol="" if protocol == "all" else protocol, icmp_type=icmp_type, icmp_code=icmp_code, allow=allow
@@ -115,8 +115,8 @@ def egress(deny_out: Sequence[str], allow_out: Sequence[str] = EVERYTHING) -> li
     """Return the outbound rules that deny `deny_out` and then allow `allow_out`, which must not be empty."""
     allowed = _parse_all(allow_out, allow=True, count_max=MAX_NETWORK_RULES)
     denied = _parse_all(deny_out, allow=False, count_max=MAX_NETWORK_RULES - len(allowed))
-    # Allowing everything needs no rules.
-    return [*denied, *allowed] if denied or tuple(allow_out) != EVERYTHING else []
+    allows_everything = not denied and tuple(allow_out) == EVERYTHING
+    return [] if allows_everything else [*denied, *allowed]
 
 
 def allow_texts(policy: messages.NetworkPolicy) -> list[str]:
@@ -125,7 +125,7 @@ def allow_texts(policy: messages.NetworkPolicy) -> list[str]:
 
 
 def deny_out_texts(policy: messages.NetworkPolicy) -> list[str]:
-    """Return the texts from which `egress` made a policy's rules."""
+    """Return the `deny_out` from which `egress` made a policy's rules."""
     return [format_rule(rule) for rule in policy.egress if not rule.allow]
 
 
@@ -135,7 +135,8 @@ def allow_out_texts(policy: messages.NetworkPolicy) -> Sequence[str]:
 
 
 def _parse_all(texts: Iterable[str], *, allow: bool, count_max: int) -> list[messages.NetworkRule]:
-    rules = {format_rule(rule): rule for rule in (parse_rule(text, allow=allow) for text in texts)}
+    parsed = (parse_rule(text, allow=allow) for text in texts)
+    rules = {format_rule(rule): rule for rule in parsed}  # drops duplicates, however they are spelled
     if len(rules) > count_max:
         raise refuse(
             Reason.BAD_REQUEST,

@@ -34,29 +34,31 @@ class Subnet:
 
     def offered(self) -> Iterator[IPv4Address]:
         """Yield the addresses for members that ask for none."""
-        whole = f"{self.range[2 if self.first_reserved else 1]}-{self.range[-2]}"
-        for pool in map(addresses.parse_span, self.allocation_pools or [whole]):
-            every = map(IPv4Address, range(int(pool.first), int(pool.last) + 1))
-            yield from (address for address in every if str(address) != self.gateway)
+        # `range[0]` is the network address, and `range[-1]` the broadcast address.
+        default_pool = f"{self.range[2 if self.first_reserved else 1]}-{self.range[-2]}"
+        for pool in map(addresses.parse_span, self.allocation_pools or [default_pool]):
+            in_pool = map(IPv4Address, range(int(pool.first), int(pool.last) + 1))
+            yield from (address for address in in_pool if str(address) != self.gateway)
 
     def gateway_for(self, address: str, *, has_router: bool, reserved: Container[str] = ()) -> str:
         """Return the gateway for the member with this IP address. Empty: it has none.
 
         The member's host answers for the gateway, so any address of the subnet but the member's own works.
-        The configured gateway comes first. Failing that, one is chosen if the subnet has the default or the member
-        `has_router`: the first address if `first_reserved`, or else the highest one that is not in `reserved`.
+        Without a usable configured one, it is the first address if `first_reserved`, or else the highest one that is
+        not in `reserved`.
         """
         own = IPv4Interface(address).ip
         if self.gateway and self.gateway != str(own):
             return self.gateway
-        if self.gateway is None or has_router:
-            from_the_end = (self.range[index] for index in range(-2, -self.range.num_addresses, -1))
-            candidates = itertools.chain(
-                [self.range[1]] if self.first_reserved else [],
-                (candidate for candidate in from_the_end if str(candidate) not in reserved),
-            )
-            return str(next((candidate for candidate in candidates if candidate != own), ""))
-        return ""
+        # The subnet is set to have no gateway, or this member is its gateway. With a router, it needs one anyway.
+        if self.gateway is not None and not has_router:
+            return ""
+        from_the_end = (self.range[index] for index in range(-2, -self.range.num_addresses, -1))
+        candidates = itertools.chain(
+            [self.range[1]] if self.first_reserved else [],
+            (candidate for candidate in from_the_end if str(candidate) not in reserved),
+        )
+        return str(next((candidate for candidate in candidates if candidate != own), ""))
 
 
 def with_added_subnet(subnets: Sequence[Subnet], within: IPv4Network) -> list[Subnet]:
@@ -90,7 +92,7 @@ def choose_free_address(
 
     An address in `avoided` is not chosen automatically, but may be asked for. `name` is the network's, for errors.
     """
-    if "/" in asked:
+    if "/" in asked:  # a subnet's range asks for any address in that subnet
         subnets, asked = [get_by_cidr(subnets, asked)], ""
     # For an address outside all subnets, `choose_address` refuses it with the first subnet's range as the fix.
     within = (find_containing_address(subnets, asked) or subnets[0]).range
