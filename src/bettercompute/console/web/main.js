@@ -39,7 +39,7 @@ import { storagePage } from "./storage_page.js";
 import { clock, labelsText, timeZone } from "./words.js";
 import { zone } from "./zone.js";
 
-/** A view is also the `Right` to see it. `unscoped`: closed to a token with a label scope.
+/** `unscoped`: `whyForbidden` closes the view to a token with a label scope.
  * `group` and `icon`: its place in the sidebar.
  * `below`: it is not in the sidebar, but belongs to this view.
  * @typedef {{name: string, page: (id: string) => any, unscoped?: boolean, group?: string, icon?: import("./icons.js").IconName, below?: string}} View */
@@ -87,12 +87,13 @@ const KEYS = {
   x: "Select the node; Shift and a click select a range",
   Esc: "Leave the search box, or close a dialog",
 };
-const WARN_MS = 600_000;
+const EXPIRY_WARNING_MS = 600_000;
 // Data that are older are not called live, even if every request is answered.
 const LIVE_S = 10;
 const UTC_KEY = "better-compute.utc";
 
-let firstRelease = "";
+/** The control plane's version when this page was loaded. After an upgrade, a banner offers to reload. */
+let releaseAtLoad = "";
 
 function paint() {
   const { me } = frame, { resuming, hasEnded } = signedIn;
@@ -101,16 +102,17 @@ function paint() {
     const content = resuming === null ? signInView(continueSignedIn) : resumingView(resuming);
     return render(document.body, banners(), h("main", null, content));
   }
-  if (location.pathname === "/console/") leaveFrontPage();
-  const [, , here = "", id = ""] = location.pathname.toLowerCase().split("/");
-  const view = VIEWS.get(id ? `${here}/ID` : here) ?? UNKNOWN;
-  firstRelease ||= fleet.release;
+  if (location.pathname === "/console/") redirectToFleetIfNeeded();
+  const [section = "", id = ""] = location.pathname.toLowerCase().split("/").slice(2);
+  const view = VIEWS.get(id ? `${section}/ID` : section) ?? UNKNOWN;
+  releaseAtLoad ||= fleet.release;
   const content = whyForbidden(view) ? [pageHead(view.name || id), notice("plain", whyForbidden(view))] : view.page(id);
   const instance = view.page === instancePage ? readInstance(id) : null;
-  const groups = links(view.below ?? here), warnings = banners(expiryWarning(me), pauseBar());
+  const groups = links(view.below ?? section);
+  const warnings = banners(expiryWarning(me), pauseBar());
   const overlay = hasEnded ? h("div", { class: "over" }, signInView(continueSignedIn)) : dialogView();
   fleet.freshness.markUsed();
-  // This comes last, because it sums up what the lines above have read.
+  // This comes last: it reports the age of the oldest data that the views above have used (see freshness.js).
   const freshness = takeFreshness();
   document.title = `${view.name || instance?.value?.name || id} · better-compute`;
   render(
@@ -128,7 +130,7 @@ function paint() {
     h(
       "main",
       {
-        key: `${here}/${id}`,
+        key: `${section}/${id}`,
         class: freshness.isLate && "old",
         tabindex: -1,
         inert: hasEnded,
@@ -142,7 +144,7 @@ function paint() {
 
 /** Go to the fleet if the token has a label scope, which cannot see the overview, or if the URL has a query: earlier
  * releases had the fleet here, and bookmarks keep its searches. */
-function leaveFrontPage() {
+function redirectToFleetIfNeeded() {
   if (frame.me?.labels || location.search) history.replaceState(null, "", `/console/nodes${location.search}`);
 }
 
@@ -152,7 +154,7 @@ const banners = (...more) =>
     "section",
     { key: "banners", class: "banners", "aria-label": "warnings" },
     !isSecureContext && h("p", null, "This connection is not encrypted."),
-    fleet.release !== firstRelease &&
+    fleet.release !== releaseAtLoad &&
       h("p", null, h("button", { onclick: () => location.reload() }, `Reload for version ${fleet.release}`)),
     more,
   );
@@ -186,8 +188,8 @@ function isInUse(path) {
 }
 
 /** @param {ReturnType<typeof takeFreshness>} freshness */
-function connectionStatus({ isLate, isHeard, age_s, problem }) {
-  const age = isHeard ? `this is ${age_s} s old` : `waiting for ${age_s} s`;
+function connectionStatus({ isLate, isHeard: hasData, age_s, problem }) {
+  const age = hasData ? `this is ${age_s} s old` : `waiting for ${age_s} s`;
   const trouble = signedIn.hasEnded ? "signed out" : isLate && `no connection: ${age}`;
   return h(
     "span",
@@ -209,7 +211,7 @@ function zoneSwitch() {
 /** @param {import("./api.js").Me} me */
 function expiryWarning(me) {
   const end_ms = me.expires_at ? Date.parse(me.expires_at) : Infinity;
-  return end_ms - Date.now() < WARN_MS && !signedIn.hasEnded
+  return end_ms - Date.now() < EXPIRY_WARNING_MS && !signedIn.hasEnded
     ? h("p", null, `You are signed in until ${clock(end_ms)}.`)
     : null;
 }
@@ -221,7 +223,7 @@ function tokenName(me) {
 }
 
 /** @param {KeyboardEvent} event */
-function moveKeys(event) {
+function handleNavigationKey(event) {
   tableKeys(event);
   calendarKeys(event);
 }
@@ -236,9 +238,10 @@ document.addEventListener("keydown", (event) => {
   }
   if (event.key === "Escape") element.blur();
   if (element.matches("input:not([type=checkbox]), textarea, select")) {
+    // In a field, the only shortcut is Enter in the page's search box, which goes to the first row.
     if (element.id !== "find" || event.key !== "Enter") return;
     event.preventDefault();
-    moveKeys(new KeyboardEvent("keydown", { key: "Home" }));
+    handleNavigationKey(new KeyboardEvent("keydown", { key: "Home" }));
   } else if (event.key === "/") {
     event.preventDefault();
     const box = /** @type {HTMLElement | null} */ (document.querySelector(".page-head input"));
@@ -246,7 +249,7 @@ document.addEventListener("keydown", (event) => {
     else openSearch();
   } else if (event.key === "?") {
     openDialog("Keyboard shortcuts", () => facts(KEYS));
-  } else moveKeys(event);
+  } else handleNavigationKey(event);
 });
 fleet.addEventListener("change", draw);
 

@@ -6,11 +6,13 @@ import { fieldOrLabel } from "./selector.js";
 import { number } from "./words.js";
 
 /** @typedef {import("./fleet.js").FleetNode} FleetNode */
-/** @typedef {{name: string, find: string, nodes: FleetNode[], x: number, y: number}} Block */
+/** `find`: the search text that selects the block's nodes.
+ * @typedef {{name: string, find: string, nodes: FleetNode[], x: number, y: number}} Block */
 /** @typedef {{name: string, count: number, blocks: Block[], y: number}} Band */
-/** @typedef {{bands: Band[], size: number, height: number}} Layout */
+/** `size`: the side of each square block. @typedef {{bands: Band[], size: number, height: number}} Layout */
 
-const LEFT = 96, GAP = 6, NAME_HEIGHT = 16, BAND_MIN = 34, BAND_GAP = 10;
+const BAND_LABEL_WIDTH = 96, GAP = 6, NAME_HEIGHT = 16, BAND_HEIGHT_MIN = 34, BAND_GAP = 10;
+// A block shows its name only from `NAMED_SIZE_MIN` up.
 const SIZE_MAX = 44, SIZE_MIN = 14, NAMED_SIZE_MIN = 22, CELL_MAX = 8, CELL_MIN = 2;
 // Thousands of blocks get smaller still and closer, or they would push the table off the screen.
 const DENSE_SIZE_MIN = 4, DENSE_GAP = 2;
@@ -27,8 +29,9 @@ export function groupOf(node, key) {
   return [beginning, beginning];
 }
 
-/** @param {FleetNode[]} nodes @param {string[]} by @param {number} width @param {number} height @returns {Layout} */
-export function layout(nodes, by, width, height) {
+/** Sort the nodes into bands and blocks, which have no position yet.
+ * @param {FleetNode[]} nodes @param {string[]} by @returns {Band[]} */
+function groupIntoBands(nodes, by) {
   /** @type {Map<string, Map<string, Block>>} */ const found = new Map();
   for (const node of nodes) {
     const [[band, bandSelector], [name, blockSelector]] = by.map((key) => groupOf(node, key));
@@ -37,22 +40,29 @@ export function layout(nodes, by, width, height) {
     block.nodes.push(node);
     found.set(band, blocks.set(name, block));
   }
-  const bands = [...found].sort().map(([name, blocks]) => ({
+  return [...found].sort().map(([name, blocks]) => ({
     name,
     count: [...blocks.values()].reduce((sum, block) => sum + block.nodes.length, 0),
     blocks: [...blocks.values()].sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true })),
     y: 0,
   }));
+}
+
+/** Place the blocks, at the largest size that fits into `height`. If none fits, the layout is taller.
+ * @param {FleetNode[]} nodes @param {string[]} by the field or label of the bands, then that of the blocks
+ * @param {number} width @param {number} height @returns {Layout} */
+export function layout(nodes, by, width, height) {
+  const bands = groupIntoBands(nodes, by);
   let size = SIZE_MAX;
   const rows = (/** @type {Band} */ band) => Math.ceil(band.blocks.length / blocksPerRow(size, width));
-  const bandHeight = (/** @type {Band} */ band) => Math.max(rows(band) * rowHeight(size), BAND_MIN) + BAND_GAP;
+  const bandHeight = (/** @type {Band} */ band) => Math.max(rows(band) * rowHeight(size), BAND_HEIGHT_MIN) + BAND_GAP;
   const canShrink = () => size > SIZE_MIN || size > DENSE_SIZE_MIN && bands.some((band) => rows(band) > 3);
   while (canShrink() && bands.reduce((sum, band) => sum + bandHeight(band), 0) > height) size -= 2;
   let y = 0;
   for (const band of bands) {
     band.y = y;
     band.blocks.forEach((block, index) => {
-      block.x = LEFT + (index % blocksPerRow(size, width)) * (size + gap(size));
+      block.x = BAND_LABEL_WIDTH + (index % blocksPerRow(size, width)) * (size + gap(size));
       block.y = y + Math.floor(index / blocksPerRow(size, width)) * rowHeight(size);
     });
     y += bandHeight(band);
@@ -62,7 +72,7 @@ export function layout(nodes, by, width, height) {
 
 const gap = (/** @type {number} */ size) => size < SIZE_MIN ? DENSE_GAP : GAP;
 const blocksPerRow = (/** @type {number} */ size, /** @type {number} */ width) =>
-  Math.max(1, Math.floor((width - LEFT + gap(size)) / (size + gap(size))));
+  Math.max(1, Math.floor((width - BAND_LABEL_WIDTH + gap(size)) / (size + gap(size))));
 const rowHeight = (/** @type {number} */ size) => size + gap(size) + (size >= NAMED_SIZE_MIN ? NAME_HEIGHT : 0);
 
 /** How many nodes stand side by side in a block, and how large each is. @param {Block} block @param {number} size */
@@ -79,6 +89,7 @@ export function paint(canvas, { bands, size, height }, matches) {
   const context = /** @type {CanvasRenderingContext2D} */ (canvas.getContext("2d"));
   context.scale(scale, scale);
   /** @type {Record<string, string>} */ const colours = {};
+  // A canvas cannot use a CSS variable, so the browser resolves it as the element's own colour.
   const colour = (/** @type {string} */ name) => {
     if (!colours[name]) {
       canvas.style.color = `var(--${name})`;
@@ -98,7 +109,7 @@ export function paint(canvas, { bands, size, height }, matches) {
   for (const band of bands) {
     context.textAlign = "left";
     context.font = "600 13px Inter, system-ui, sans-serif";
-    write(shortenedToFit(context, band.name, LEFT - GAP, KEPT_CHARACTERS), "text", 0, band.y + 13);
+    write(shortenedToFit(context, band.name, BAND_LABEL_WIDTH - GAP, KEPT_CHARACTERS), "text", 0, band.y + 13);
     context.font = "13px Inter, system-ui, sans-serif";
     write(number(band.count), "quiet", 0, band.y + 30);
     context.font = "11px Inter, system-ui, sans-serif";

@@ -15,8 +15,8 @@ import { shellLine } from "./run_request.js";
 import { listed, number } from "./words.js";
 
 const ADMIN = { needs: "admin", unscoped: true };
-const RANGES = { placeholder: "e.g. 203.0.113.10-203.0.113.50, 2001:db8:1::/48" };
-const SERVERS = { placeholder: "Those of the host" };
+const RANGES_FIELD = { placeholder: "e.g. 203.0.113.10-203.0.113.50, 2001:db8:1::/48" };
+const NAMESERVERS_FIELD = { placeholder: "Those of the host" };
 
 /** @param {string} option @param {string[]} values */
 const repeated = (option, values) => values.flatMap((value) => [option, value]);
@@ -32,9 +32,10 @@ export function networksPage() {
 
 /** The owners that have a private network or a floating IP. Any other is reached from its customer's page. */
 function ownersView() {
-  const [networks, addresses] = ["private-networks", "addresses"].map((
-    noun,
-  ) => /** @type {Record<string, string>[]} */ (read(`/v1/${noun}?limit=500`).value?.items ?? []));
+  /** @param {string} noun @returns {Record<string, string>[]} */
+  const readList = (noun) => read(`/v1/${noun}?limit=500`).value?.items ?? [];
+  const networks = readList("private-networks"), addresses = readList("addresses");
+  // The empty owner is the provider itself, which always has a row.
   const owners = [...new Set(["", ...[...networks, ...addresses].map(({ owner }) => owner)])].sort();
   /** @param {Record<string, string>[]} all @param {string} whose */
   const ownedBy = (all, whose) => all.filter(({ owner }) => owner === whose);
@@ -78,7 +79,7 @@ const poolTable = (networks) =>
       addresses_blocked > 0 && quiet(`${number(addresses_blocked)} unused but null-routed`),
     ],
     Hosts: ({ selector }) => selector || "All",
-    "Name servers": ({ nameservers }) => nameservers.join(", ") || SERVERS.placeholder,
+    "Name servers": ({ nameservers }) => nameservers.join(", ") || NAMESERVERS_FIELD.placeholder,
     "": (network) =>
       h(
         "div",
@@ -102,11 +103,11 @@ export function addNetworkDialog() {
     button: "Add",
     content: () => [
       field("Name", values, "name", { placeholder: "e.g. public" }),
-      field("IP ranges", values, "ranges", RANGES),
+      field("IP ranges", values, "ranges", RANGES_FIELD),
       quiet("Every address of a range is given out. On the hosts' own LAN, write the free ones as FIRST-LAST."),
       fieldRow(
         field("Only on hosts with the labels", values, "selector", { placeholder: "e.g. site=fra" }),
-        field("Name servers", values, "nameservers", SERVERS),
+        field("Name servers", values, "nameservers", NAMESERVERS_FIELD),
       ),
       checkbox("The addresses are private: VMs reach the internet by NAT on their host", values, "nat"),
       values.nat && checkbox("Only IPv4 is private: each VM gets a public IPv6 prefix", values, "public_ipv6"),
@@ -142,25 +143,24 @@ function changeDialog({ name, ranges, nameservers, old_gateways, reserved }) {
       quiet(
         "Existing VMs keep their IP addresses and name servers. A range can be removed only while none of its IP addresses is in use.",
       ),
-      field("IP ranges", values, "ranges", RANGES),
-      field("Name servers", values, "nameservers", SERVERS),
+      field("IP ranges", values, "ranges", RANGES_FIELD),
+      field("Name servers", values, "nameservers", NAMESERVERS_FIELD),
       field("Reserved for VMs that are yet to be imported", values, "reserved", { placeholder: "None" }),
       field("Old gateways of imported VMs", values, "old_gateways", { placeholder: "e.g. 203.0.113.1/24" }),
     ],
     async submit(key) {
-      const wanted = rangesOf(values.ranges), servers = splitList(values.nameservers);
-      const kept = rangesOf(values.reserved), gateways = splitList(values.old_gateways);
+      const newRanges = rangesOf(values.ranges), newNameservers = splitList(values.nameservers);
+      const newReserved = rangesOf(values.reserved), newGateways = splitList(values.old_gateways);
       const body = {
-        add_ranges: wanted.filter((range) => !ranges.includes(range)),
-        remove_ranges: ranges.filter((range) => !wanted.includes(range)),
-        nameservers: servers.join() === nameservers.join() ? undefined : servers,
-        reserve: kept.filter((range) => !reserved.includes(range)),
-        unreserve: reserved.filter((range) => !kept.includes(range)),
-        old_gateways: gateways.join() === old_gateways.join() ? undefined : gateways,
+        add_ranges: newRanges.filter((range) => !ranges.includes(range)),
+        remove_ranges: ranges.filter((range) => !newRanges.includes(range)),
+        nameservers: newNameservers.join() === nameservers.join() ? undefined : newNameservers,
+        reserve: newReserved.filter((range) => !reserved.includes(range)),
+        unreserve: reserved.filter((range) => !newReserved.includes(range)),
+        old_gateways: newGateways.join() === old_gateways.join() ? undefined : newGateways,
       };
-      const problems = Object.values(
-        (await callApi(`/v1/networks/${name}`, { method: "PATCH", body, key })).not_updated,
-      );
+      const { not_updated } = await callApi(`/v1/networks/${name}`, { method: "PATCH", body, key });
+      const problems = Object.values(not_updated);
       if (problems.length) throw new Error(`It is saved, but some instances lack the old gateways: ${problems[0]}`);
     },
   });

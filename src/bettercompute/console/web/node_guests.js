@@ -30,7 +30,7 @@ import { dryRun } from "./preview.js";
 import { shellLine } from "./run_request.js";
 import { capitalized, counted, during, listed, number, size } from "./words.js";
 
-const STUCK_MAX = 5;
+const STUCK_VMS_SHOWN_MAX = 5;
 
 /** The host that a node is or was, or undefined. @param {string} id */
 export const hostOf = (id) => hosts.watch().items.get(id);
@@ -44,7 +44,7 @@ function realMemory({ memory_unused_bytes, swap_bytes, memory_factor }) {
 /** @param {import("./instances.js").Host} host */
 export function capacityView(host) {
   if (!isHost(host)) return null;
-  instances.watch();
+  instances.watch(); // `hostColumn` draws the host's VMs from this feed.
   const free = (/** @type {import("./host_columns.js").Measure} */ measure) =>
     freeText(host.free[measure], host.total[measure], measure);
   return h(
@@ -81,9 +81,9 @@ export function instancesPanel({ node_id, enabled }) {
 
 /** @param {import("./instances.js").Host} host */
 export function bookingsView(host) {
-  const { node_id } = host,
-    dirty = host.gpus.filter((gpu) => gpu.not_clean),
-    faulty = host.gpus.filter((gpu) => gpu.fault);
+  const { node_id } = host;
+  const dirty = host.gpus.filter((gpu) => gpu.not_clean);
+  const faulty = host.gpus.filter((gpu) => gpu.fault);
   /** @param {any[]} bookings */
   const list = (bookings) =>
     table(bookings.toSorted((a, b) => Date.parse(a.starts_at) - Date.parse(b.starts_at)), "booking_id", {
@@ -113,7 +113,7 @@ export function bookingsView(host) {
 export function closedNotice(host) {
   const state = closedState(host);
   if (!host || !state) return false;
-  if (state === "draining") return drainNote(host.node_id);
+  if (state === "draining") return drainNotice(host.node_id);
   return notice(
     toneOf(state),
     h(
@@ -128,10 +128,11 @@ export function closedNotice(host) {
 }
 
 /** @param {string} node_id */
-function drainNote(node_id) {
+function drainNotice(node_id) {
   const drain = read(`/v1/capacity/${node_id}/drain?forecast=false`).value;
   if (!drain?.draining) return false;
   const moving = drain.instances.filter((/** @type {any} */ vm) => vm.moving).map((/** @type {any} */ vm) => vm.name);
+  const stuckWithReason = stuck(drain.instances).filter(({ reason }) => reason);
   return notice(
     "warn",
     h(
@@ -141,7 +142,7 @@ function drainNote(node_id) {
       moving.length > 0 && ` Migrating now: ${listed(moving)}.`,
     ),
     drain.waits_for && h("p", null, "The drain is waiting: ", withCode(drain.waits_for)),
-    stuck(drain.instances).filter(({ reason }) => reason).slice(0, STUCK_MAX).map(({ instance_id, name, reason }) =>
+    stuckWithReason.slice(0, STUCK_VMS_SHOWN_MAX).map(({ instance_id, name, reason }) =>
       h(
         "p",
         null,
@@ -188,8 +189,9 @@ export function drainDialog(node_id) {
 function drainEffects({ instances: vms, bookings }) {
   const staying = stuck(vms), going = vms.filter((vm) => !staying.includes(vm));
   const interrupted = going.filter(({ state, live }) => !live && (state === "running" || state === "starting"));
-  const live = going.filter((vm) => vm.live).length;
-  const owners = new Set(interrupted.map(({ owner }) => owner).filter(Boolean)).size;
+  const liveCount = going.filter((vm) => vm.live).length;
+  const customerCount = new Set(interrupted.map(({ owner }) => owner).filter(Boolean)).size;
+  const ofCustomers = customerCount ? ` of ${counted(customerCount, "customer")}` : "";
   const copied = size(going.reduce((sum, vm) => sum + vm.disk_bytes, 0));
   return [
     h(
@@ -199,12 +201,10 @@ function drainEffects({ instances: vms, bookings }) {
         "b",
         null,
         going.length
-          ? `This interrupts ${counted(interrupted.length, "instance")}${
-            owners ? ` of ${counted(owners, "customer")}` : ""
-          } and copies up to ${copied}.`
+          ? `This interrupts ${counted(interrupted.length, "instance")}${ofCustomers} and copies up to ${copied}.`
           : "No instance is migrated.",
       ),
-      live > 0 && ` ${counted(live, "VM")} will migrate live.`,
+      liveCount > 0 && ` ${counted(liveCount, "VM")} will migrate live.`,
       staying.length > 0 && ` ${counted(staying.length, "instance")} cannot be migrated.`,
       bookings.length > 0 && ` ${counted(bookings.length, "booking")} will stay. Move each from its own page.`,
     ),

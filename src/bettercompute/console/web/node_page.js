@@ -53,7 +53,9 @@ const BACK = { name: "Fleet", href: "/console/nodes" };
 
 /** @param {string} id */
 export function nodePage(id) {
-  const node = fleet.nodes.get(id), reading = read(`/v1/nodes/${id}`), detail = reading.value;
+  // `node` is the fleet's short record, `detail` the full one, and `host` its capacity if it runs or ran VMs.
+  const node = fleet.nodes.get(id);
+  const reading = read(`/v1/nodes/${id}`), detail = reading.value;
   if (!node || !detail) return [pageHead(id, { back: BACK }), loadingOrError(reading)];
   const host = hostOf(id), isDown = host && (host.lost || OFFLINE_STATES.has(node.state));
   return [
@@ -143,6 +145,7 @@ function conditionButton(id, type) {
  * @param {import("./instances.js").Host} host */
 function missingDisks(host) {
   instances.watch();
+  // The feed is in memory, so a healthy host costs no request for the full records.
   if (!instancesOn(host.node_id).some(({ state }) => state === "lost")) return null;
   const vms = (readVms(host.node_id).value ?? []).filter(({ state, left_over }) => state === "lost" && !left_over);
   return vms.length > 0 && notice(
@@ -160,12 +163,12 @@ function missingDisks(host) {
 const reasonSuffix = (/** @type {{reason: string}} */ { reason }) => reason ? `: ${reason}` : "";
 
 /** @param {any} detail @param {any} capacity */
-function overview({ host, session, load, inventory, site, role, labels }, capacity) {
+function overview({ host: system, session, load, inventory, site, role, labels }, capacity) {
   const { cpu, memory } = inventory, gpus = inventory.gpus?.gpus ?? [];
   const joined = (/** @type {string[]} */ ...parts) => parts.filter(Boolean).join(", ");
-  const operatorLabels = /** @type {any[]} */ (labels).filter(({ source }) => source === "operator").map((
-    { key, value },
-  ) => `${key}=${value}`);
+  const operatorLabels = /** @type {any[]} */ (labels)
+    .filter(({ source }) => source === "operator")
+    .map(({ key, value }) => `${key}=${value}`);
   /** @param {string} text */
   const labelLink = (text) => h("a", { class: "link wraps", href: withQuery("/console/nodes", { find: text }) }, text);
   return columns(
@@ -176,12 +179,12 @@ function overview({ host, session, load, inventory, site, role, labels }, capaci
         Site: site,
         Role: role,
         Labels: operatorLabels.length && nodeLinks(operatorLabels, labelLink, operatorLabels.length),
-        Hostname: host?.hostname,
-        "IP address": host?.address && inlineCopy(host.address),
+        Hostname: system?.hostname,
+        "IP address": system?.address && inlineCopy(system.address),
         Daemon: session.daemon_version &&
           session.daemon_version + (session.gateway_id ? `, connected to ${session.gateway_id}` : ""),
         "Last seen": time(session.last_seen_at),
-        System: host && joined(host.os_name, host.kernel),
+        System: system && joined(system.os_name, system.kernel),
         CPU: cpu && joined(cpu.sockets?.[0]?.model_name, counted(cpu.online ?? 0, "CPU")),
         Memory: memory && size(Number(memory.total_bytes ?? 0)),
         GPUs: gpus.length && `${gpus.length} × ${gpus[0].name || gpus[0].vendor || "unknown"}`,

@@ -57,7 +57,7 @@ export function orderDialog(owner) {
         field("Name", values, "name", { required: true, maxlength: 63, placeholder: "e.g. web-1" }),
         imageChoice(values, owner, { installers: true }),
       ),
-      planChoice(values, undefined, false),
+      planChoice(values, () => true, /* withPrice */ false),
       systemFields(values, owner),
       firstPasswordField(values),
       hasCloudInit(values) && keysField(values, "ssh-ed25519 AAAA…, one per line"),
@@ -97,7 +97,7 @@ function quoteView(body) {
   if (!reading.value) return loadingOrError(reading);
   const { hourly, monthly, currency } = reading.value;
   const { lines, usage } = /** @type {Record<string, Values[]>} */ (reading.value);
-  const parts = lines.filter((line) => line.price)
+  const chargeTexts = lines.filter((line) => line.price)
     .map(({ kind, item, monthly }) => `${kind === "instance" ? "plan" : kind} ${item} ${money(monthly, currency)}`);
   const rates = usage.filter((rate) => rate.price).map(({ kind, price }) =>
     kind === "traffic"
@@ -108,7 +108,7 @@ function quoteView(body) {
     "p",
     { "aria-live": "polite" },
     h("b", null, `${money(monthly, currency)} for a whole month, ${hourlyPrice(hourly, currency)} an hour`),
-    parts.length > 1 ? `: ${parts.join(", ")}.` : ".",
+    chargeTexts.length > 1 ? `: ${chargeTexts.join(", ")}.` : ".",
     rates,
   );
 }

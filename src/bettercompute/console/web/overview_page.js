@@ -31,26 +31,26 @@ const TRANSIENT_STATES = ["starting", "stopping", "deleting"];
 export function overviewPage() {
   const reading = read("/v1/overview"), counts = reading.value;
   if (!counts) return [pageHead("Overview"), loadingOrError(reading)];
-  const instances = Object.values(counts.instances).reduce((sum, count) => sum + count, 0);
+  const instanceCount = Object.values(counts.instances).reduce((sum, count) => sum + count, 0);
   const products = [
-    (instances > 0 || counts.free.vcpus > 0) && virtualMachines(counts, instances),
+    (instanceCount > 0 || counts.free.vcpus > 0) && virtualMachines(counts, instanceCount),
     counts.sold.gpus + counts.free.gpus + counts.bookings_ahead > 0 && gpus(counts),
     counts.machines > 0 && metal(counts),
   ].filter(Boolean);
   const sold = [
-    instances > 0 && counted(instances, "instance"),
+    instanceCount > 0 && counted(instanceCount, "instance"),
     counts.sold.gpus > 0 && counted(counts.sold.gpus, "GPU"),
     counts.machines_rented > 0 && counted(counts.machines_rented, "server"),
   ].filter((text) => text !== false);
-  const isNew = !sold.length && !counts.bookings_ahead && !counts.machines;
+  const isEmptyInstallation = !sold.length && !counts.bookings_ahead && !counts.machines;
   const events = withoutSteps(read(NEWS_PATH).value?.items ?? [])
     .filter(({ payload }) => !TRANSIENT_STATES.includes(payload.state)).slice(0, EVENTS_MAX);
   return [
     pageHead("Overview", {
       lead: sold.length ? `Sold: ${new Intl.ListFormat("en-GB").format(sold)}.` : "Nothing is sold yet.",
-      actions: !isNew && h("button", { onclick: () => openSearch() }, "Trace an abuse report…"),
+      actions: !isEmptyInstallation && h("button", { onclick: () => openSearch() }, "Trace an abuse report…"),
     }),
-    isNew && firstSteps(counts),
+    isEmptyInstallation && firstSteps(counts),
     attention(),
     products.length > 0 && h("div", { key: "products", class: "columns thirds" }, products),
     events.length > 0 && panel("Latest events", { actions: viewLink("events", "All events") }, eventLog(events)),
@@ -78,10 +78,10 @@ function attention() {
 /** @param {string} title @param {string} view @param {string} lead @param {...any} meters */
 const product = (title, view, lead, ...meters) => panel(title, { lead, actions: viewLink(view, "Show") }, meters);
 
-/** To sell out is no fault, so the bar warns only when nothing is left.
+/** Selling most of the capacity is no problem, so the bar changes its colour only when nothing is left.
  * @param {string} name @param {number} sold @param {number} free */
-const meter = (name, sold, free, words = number) =>
-  usageBar(name, sold && sold / (sold + free), `${words(sold)} sold, ${words(free)} free`, 1);
+const meter = (name, sold, free, format = number) =>
+  usageBar(name, sold && sold / (sold + free), `${format(sold)} sold, ${format(free)} free`, /* warningShare */ 1);
 
 /** @param {any} counts @param {number} all */
 const virtualMachines = ({ instances, hosts, sold, free, troubles }, all) =>
@@ -122,7 +122,8 @@ function whyHostIsUnusable() {
     candidate.enabled && candidate.reason
   );
   if (!host) return null;
-  const why = host.lacks[0]?.message ??
+  const [missingRequirement] = host.lacks;
+  const why = missingRequirement?.message ??
     (host.reason === "runtime"
       ? "bcd finds no libvirt there. On Debian, run `apt install --no-install-recommends apparmor libvirt-daemon-system qemu-system-x86 qemu-utils ovmf swtpm swtpm-tools nftables age zstd libnbd-bin wireguard-tools dnsmasq-base`, and restart bcd."
       : host.reason);
@@ -139,10 +140,9 @@ function firstSteps({ nodes, free, images }) {
     h(
       "li",
       { class: "apart" },
-      h("div", null, stateDot(isDone ? "ok" : "stopped"), text, isDone && quietly(" (done)")),
+      h("div", null, stateDot(isDone ? "ok" : "stopped"), text, isDone && h("span", { class: "quiet" }, " (done)")),
       button,
     );
-  const quietly = (/** @type {string} */ text) => h("span", { class: "quiet" }, text);
   return panel(
     "Create your first virtual machine",
     {},

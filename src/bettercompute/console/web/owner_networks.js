@@ -39,7 +39,7 @@ const instanceLink = (instance) =>
 /** @param {string} noun @param {string} owner */
 const readOwned = (noun, owner) => read(`${withOwner(`/v1/${noun}`, owner)}&limit=${ROWS_MAX}`);
 
-/** Also those that are being deleted, since they keep their network until their hosts have confirmed that.
+/** The VMs on a network. A VM that is being deleted counts until its host has confirmed the deletion.
  * @param {Values} network @returns {Values[]} */
 const membersOf = ({ name, owner }) =>
   (readOwned("instances", owner).value?.items ?? []).filter((/** @type {Values} */ vm) =>
@@ -51,8 +51,8 @@ export function ownerNetworks(owner) {
   const readings = ["instances", "private-networks", "addresses"].map((noun) => readOwned(noun, owner));
   const unread = [...readings, readRouters(owner), readReserved(owner)].find(({ value }) => !value);
   if (unread) return whenLoaded(unread, () => null);
-  const [all, networks, addresses] = readings.map(({ value }) => /** @type {Values[]} */ (value.items));
-  const instances = all.filter(({ state }) => state !== "deleting").sort((a, b) => a.name.localeCompare(b.name));
+  const [allVms, networks, addresses] = readings.map(({ value }) => /** @type {Values[]} */ (value.items));
+  const instances = allVms.filter(({ state }) => state !== "deleting").sort((a, b) => a.name.localeCompare(b.name));
   return [
     readings.some(({ value }) => value.next) && notice("plain", `Only the first ${ROWS_MAX} of each kind are shown.`),
     instances.length > 0 && panel("Connections", {}, picture(instances, networks)),
@@ -61,7 +61,7 @@ export function ownerNetworks(owner) {
       { actions: buttonIfAllowed("Add a private network…", OPERATOR, () => addNetworkDialog(owner)) },
       networks.length ? networkTable(networks) : quiet("No private networks."),
     ),
-    openStackPanels(owner, networks, all),
+    routerAndReservationPanels(owner, networks, allVms),
     panel(
       "Floating IPs",
       { actions: buttonIfAllowed("Add a floating IP…", OPERATOR, () => addAddressDialog(owner)) },
@@ -81,9 +81,9 @@ const networkTable = (networks) =>
     "": (network) => buttonIfAllowed("Delete…", OPERATOR, () => deleteNetworkDialog(network)),
   });
 
-/** Routers and reserved addresses, which few customers have.
+/** Few customers have routers or reserved addresses, so an empty panel is left out.
  * @param {string} owner @param {Values[]} networks @param {Values[]} instances */
-function openStackPanels(owner, networks, instances) {
+function routerAndReservationPanels(owner, networks, instances) {
   const routers = readRouters(owner).value ?? [], reserved = readReserved(owner).value ?? [];
   /** @param {Values} reservation */
   const holderOf = (reservation) => instances.find(({ instance_id }) => instance_id === reservation.instance_id);
@@ -109,7 +109,7 @@ function openStackPanels(owner, networks, instances) {
 /** Each network is a line from top to bottom, with a dot for each instance that is on it.
  * @param {Values[]} instances @param {Values[]} networks */
 function picture(instances, networks) {
-  /** @param {string} network @param {any} content false: the line passes by */
+  /** @param {string} network @param {any} content the VM's addresses there; without any, the line has no dot */
   const lineCell = (network, content) =>
     h("td", { class: content ? "line stop" : "line", "data-column": network }, content);
   /** @param {Values} vm */
@@ -214,8 +214,8 @@ function deleteNetworkDialog(network) {
       ),
     );
   function content() {
-    const router = readRouters(owner).value?.find(isInNetwork),
-      reserved = readReserved(owner).value?.filter(isInNetwork) ?? [];
+    const router = readRouters(owner).value?.find(isInNetwork);
+    const reserved = readReserved(owner).value?.filter(isInNetwork) ?? [];
     return [
       membersOf(network).length > 0 ? membersNotice() : h("p", null, "No VM is connected to it. Its billing ends now."),
       router && h("p", null, `Its router ${titleOf(router)} is deleted with it.`),
@@ -299,8 +299,8 @@ function connectDialog(instance, networks) {
     isReady: () => Object.keys(body()).length > 0,
     command: () => instanceCommand("set", instance.instance_id, body()),
     async submit(key) {
-      const change = body(),
-        { private_networks } = await callApi(instancePath(instance), { method: "PATCH", body: change, key });
+      const change = body();
+      const { private_networks } = await callApi(instancePath(instance), { method: "PATCH", body: change, key });
       const added = private_networks.filter((/** @type {Values} */ nic) => change.join?.includes(nic.name));
       if (added.length) guestStepDialog(instance.name, added);
     },
@@ -360,12 +360,11 @@ const addressCommand = ({ name, owner }, verb, ...words) =>
 /** @param {Values} address @param {Values[]} instances */
 function assignDialog(address, instances) {
   const { name, owner, instance_id, state, guest_command } = address;
-  // A waiting IP is assigned to the same VM again to force it, and any other to another VM.
-  const others = instances.filter((vm) => state === "waiting" || vm.instance_id !== instance_id);
-  const values = {
-    instance: state === "waiting" && instance_id || (others[0] ?? instances[0]).instance_id,
-    force: false,
-  };
+  // An IP address may wait for its previous host to release it. Its new VM is then preselected, so that the operator
+  // can force that assignment. Otherwise the operator wants another VM than the present one.
+  const awaitedVmId = state === "waiting" && instance_id;
+  const otherVm = instances.find((vm) => vm.instance_id !== instance_id) ?? instances[0];
+  const values = { instance: awaitedVmId || otherVm.instance_id, force: false };
   formDialog(`Assign ${address.address}`, {
     button: "Assign",
     content: () => [

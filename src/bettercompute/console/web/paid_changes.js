@@ -61,13 +61,12 @@ const DESCRIPTIONS = {
 };
 
 /** @param {Detail} instance @param {Record<string, any>} order */
-export const pendingList = (instance, { pending, extras }) =>
-  h(
-    "ul",
-    { class: "bullets" },
-    Object.entries(DESCRIPTIONS).map(([name, describe]) => name in pending && describe(pending[name], instance, extras))
-      .filter(Boolean).map((text) => h("li", null, text)),
-  );
+export function pendingList(instance, { pending, extras }) {
+  const texts = Object.entries(DESCRIPTIONS)
+    .map(([name, describe]) => name in pending && describe(pending[name], instance, extras))
+    .filter(Boolean);
+  return h("ul", { class: "bullets" }, texts.map((text) => h("li", null, text)));
+}
 
 /** @param {Detail} instance @param {Record<string, any>} order */
 export function cancelChangeDialog(instance, order) {

@@ -153,7 +153,7 @@ export const usageBar = (label, share, words, warningShare = 0.85) =>
 export const progress = (words, share) =>
   h("div", { class: "notice busy", role: "status" }, h("p", null, words), bar(share, ""));
 
-/** The words beside it say the same, so screen readers skip it.
+/** A bar that is filled to `share`, or endless if that is unknown. Screen readers skip it, as its text says the same.
  * @param {number | undefined} share @param {string} tone */
 const bar = (share, tone) =>
   h(

@@ -17,8 +17,8 @@ import { counted, countWithVerb, listed, nameOrNodeCount } from "./words.js";
 
 export const UNCONFIRMED_NODES_MAX = 100;
 const FIELDS_SHOWN_MAX = 4;
-// As on the command line: a script should not surprise a node that comes back hours later.
-const SCRIPT_WAITS_MS = 10_000;
+// A script expires unless it starts within this time, so that it does not run on a node that returns hours later.
+const SCRIPT_NOT_AFTER_MS = 10_000;
 /** @type {Record<string, string>} */
 const LABELS = { max_concurrency: "At once", max_failures: "Failures allowed" };
 
@@ -44,7 +44,7 @@ export const runDialog = (
     });
   });
 
-/** Where the number of the nodes is typed. @param {string[]} ids @param {Values} values */
+/** The field in which the user confirms by typing the number of nodes. @param {string[]} ids @param {Values} values */
 export const countField = (ids, values) =>
   field(`Type ${ids.length} to confirm`, values, "count", { inputmode: "numeric" });
 
@@ -64,6 +64,7 @@ class RunForm {
   #approvers = {};
   /** The customers whom each kind disturbs on these nodes. @type {Record<string, string>} */
   #affected = {};
+  /** The kind and its fields at the last preview, as JSON. */
   #previewed = "";
   #isPreviewing = false;
 
@@ -73,7 +74,8 @@ class RunForm {
     this.kinds = kinds.toSorted((a, b) => sortKeyOf(a.kind) - sortKeyOf(b.kind));
     this.versions = [...new Set(releases.map(({ version }) => version))];
     const pace = ids.length > 1 ? { max_concurrency: "10%", max_failures: "0", canary: "1" } : {};
-    /** @type {Values} */ this.values = { ...pace, version: this.versions[0], count: "" };
+    /** `what` is a command's kind, "spec" or "upgrade". @type {Values} */
+    this.values = { ...pace, version: this.versions[0], count: "" };
   }
 
   /** Undefined for a spec and for an upgrade. */
@@ -81,7 +83,7 @@ class RunForm {
     return this.kinds.find(({ kind }) => kind === this.values.what);
   }
 
-  /** The fields of the chosen kind. All kinds of script share theirs, so the text stays when the account changes. */
+  /** The fields of the chosen kind. All kinds of script share theirs, so a switch to root keeps the text. */
   get typed() {
     return this.payloads[this.values.what.replace(/^script\..*/, "script")] ??= {};
   }
@@ -120,6 +122,7 @@ class RunForm {
     const { kind, values } = this, common = { nodes: this.ids, why: values.why, ...paceOf(values) };
     if (values.what === "upgrade") return { ...common, version: values.version };
     if (!kind) {
+      // A spec takes no timeout and no start time, which may be left in the form from another kind.
       return {
         ...common,
         timeout_ms: undefined,
@@ -134,7 +137,7 @@ class RunForm {
       unbatched: this.#approvers[kind.kind] > 0 && values.unbatched,
       ...(this.#affected[kind.kind] && values.skip_occupied && { skip_occupied: true }),
       ...(this.#drains && { drain: true }),
-      ...(this.#skipsOfflineNodes && { not_after_ms: SCRIPT_WAITS_MS }),
+      ...(this.#skipsOfflineNodes && { not_after_ms: SCRIPT_NOT_AFTER_MS }),
     };
   }
 
@@ -238,16 +241,18 @@ class RunForm {
     return text && h("p", null, h("b", null, text));
   }
 
-  /** Ask for the approvers and the customers. The API answers only for a valid payload, so try again as that
-   * changes. */
+  /** Fill `#approvers` and `#affected`, once for each kind. The API answers only for a valid payload, so this tries
+   * again whenever the fields change. */
   async #preview() {
     const { kind } = this, form = JSON.stringify([kind?.kind, this.typed]);
     if (!kind || kind.kind in this.#approvers || this.#isPreviewing || form === this.#previewed) return;
-    [this.#isPreviewing, this.#previewed] = [true, form];
+    this.#isPreviewing = true;
+    this.#previewed = form;
     try {
       const body = { kind: kind.kind, payload: this.#payload(kind), nodes: this.ids };
       const { approvals_required, affects } = await callApi("/v1/commands/preview", { method: "POST", body });
-      [this.#approvers[kind.kind], this.#affected[kind.kind]] = [approvals_required, affects];
+      this.#approvers[kind.kind] = approvals_required;
+      this.#affected[kind.kind] = affects;
     } catch {
       // The form may be half filled. `Run` reports what is wrong with it then.
     }

@@ -40,7 +40,9 @@ import { clock, counted, number } from "./words.js";
 /** @typedef {import("./runs.js").Run} Run */
 /** @typedef {{group: string, state: string, count: number, first_nodes: string[], command_id?: string}} Group */
 
-const EVERY_MS = 2_000, NODES_READ = "500", NODES_PER_MS = 4, OUTPUTS_MAX = 500;
+const EVERY_MS = 2_000, NODES_PER_STATE_MAX = "500", OUTPUTS_MAX = 500;
+// A large run is read less often: one of 20,000 nodes every 5 s.
+const NODES_PER_MS = 4;
 const BACK = { name: "Runs", href: "/console/runs" };
 const BY_URGENCY = ["failed", "running", "waiting", "cancelled", "skipped", "succeeded"];
 
@@ -52,7 +54,8 @@ export function runPage(id) {
   return reading.failure?.status === 404 ? batchView(id) : [pageHead("Run", { back: BACK }), loadingOrError(reading)];
 }
 
-/** All nodes of a run, counted by reason and by output. A large run is read less often. @param {Run} run */
+/** All nodes of a run, counted by reason and by output. The API serves a rollout under `/v1/batches` too.
+ * @param {Run} run */
 function groupsOf(run) {
   const path = withQuery(`/v1/batches/${run.id}/groups`, { limit: urlParam("outputs") });
   return read(path, Math.max(EVERY_MS, nodeCount(run) / NODES_PER_MS)).value;
@@ -62,8 +65,10 @@ function groupsOf(run) {
 function rolloutView(rollout) {
   const run = runOfRollout(rollout), path = `/v1/rollouts/${run.id}`;
   const isOpen = OPEN_STATES.has(run.state), groups = groupsOf(run);
-  const command = rollout.type === "command" && firstCommand(run.id), right = rightFor(rollout.kind);
-  const isOfMachines = Object.hasOwn(ACTIONS, rollout.type);
+  const command = rollout.type === "command" && firstCommand(run.id);
+  const right = rightFor(rollout.kind);
+  const canResume = isOpen || (run.state === "failed" && !command);
+  const isMachineRollout = Object.hasOwn(ACTIONS, rollout.type);
   const pause = () => runAction(() => callApi(`${path}/pause`, { method: "POST" }));
   return [
     head(
@@ -72,8 +77,7 @@ function rolloutView(rollout) {
       timingText(rollout),
       run.state === "running"
         ? guardedButton("Pause", { needs: "operator" }, pause)
-        : (isOpen || run.state === "failed" && !command) &&
-          guardedButton("Resume…", right, () => resumeDialog(rollout)),
+        : canResume && guardedButton("Resume…", right, () => resumeDialog(rollout)),
       run.state === "running" && waitsForCeph(rollout) && ignoreCephButton(run.id, right),
       isOpen && cancelButton(path, "No more nodes start, and it cannot be resumed. Running commands continue."),
       againButtons(run, command),
@@ -93,9 +97,9 @@ function rolloutView(rollout) {
       }),
       payloadView(command),
     ),
-    isOfMachines && racksView(rollout),
-    reasonsPanel(run, groups?.reasons ?? [], isOfMachines ? machineLink : undefined),
-    rollout.type !== "spec" && !isOfMachines && resultsPanel(run, groups),
+    isMachineRollout && racksView(rollout),
+    reasonsPanel(run, groups?.reasons ?? [], isMachineRollout ? machineLink : undefined),
+    rollout.type !== "spec" && !isMachineRollout && resultsPanel(run, groups),
   ];
 }
 
@@ -103,7 +107,8 @@ function rolloutView(rollout) {
 function racksView({ rollout_id, type, nodes: counts }) {
   machines.watch();
   const nodes = BY_URGENCY.filter((state) => counts[state]).flatMap((state) =>
-    read(withQuery(`/v1/rollouts/${rollout_id}/nodes`, { state, limit: NODES_READ }), EVERY_MS).value?.items ?? []
+    read(withQuery(`/v1/rollouts/${rollout_id}/nodes`, { state, limit: NODES_PER_STATE_MAX }), EVERY_MS)
+      .value?.items ?? []
   );
   return rackProgress(nodes.map((node) => {
     const workflow = machines.items.get(node.node_id)?.workflow;
@@ -142,12 +147,12 @@ function batchView(id) {
   ];
 }
 
-/** @param {Run} run @param {any} groups @param {string} standing @param {...any} actions */
-const head = (run, groups, standing, ...actions) =>
+/** @param {Run} run @param {any} groups @param {string} timing @param {...any} actions */
+const head = (run, groups, timing, ...actions) =>
   pageHead(runTitle({ ...run, program: groups?.program, first_nodes: groups?.first_nodes }), {
     back: BACK,
     beside: runBadge(run.state),
-    lead: `Started by ${run.by}, ${standing}`,
+    lead: `Started by ${run.by}, ${timing}`,
     actions,
   });
 
@@ -214,7 +219,7 @@ const selectButton = (run, { group }) =>
   }, "Select in Fleet");
 
 /** The nodes, grouped by state and reason. @param {Run} run @param {Group[]} groups
- * @param {typeof machineLink} [link] */
+ * @param {typeof machineLink} [link] given only if the run is of machines, which the fleet's table cannot select */
 const reasonsPanel = (run, groups, link) =>
   groups.length > 0 && panel(
     link ? "Machines" : "Nodes",
@@ -233,14 +238,14 @@ const reasonsPanel = (run, groups, link) =>
 
 /** Equal outputs are shown once. @param {Run} run @param {any} groups */
 function resultsPanel(run, { outputs = [], more_outputs = 0, not_compared = 0 } = {}) {
-  const limit = Math.min(OUTPUTS_MAX, 5 * outputs.length);
+  const nextLimit = Math.min(OUTPUTS_MAX, 5 * outputs.length);
   return panel(
     "Results",
     {},
     outputs.map((/** @type {Group} */ group) => output(run, group)),
     more_outputs > 0 && quiet(
       `${counted(more_outputs, "further output")} ${more_outputs === 1 ? "is" : "are"} not shown. `,
-      limit > outputs.length && h("a", { class: "link", href: urlWith({ outputs: limit }) }, "Show more"),
+      nextLimit > outputs.length && h("a", { class: "link", href: urlWith({ outputs: nextLimit }) }, "Show more"),
     ),
     not_compared > 0 && quiet(`Comparing the output of ${counted(not_compared, "further node")}…`),
     pagedList(
@@ -282,10 +287,13 @@ const cancelButton = (path, effect) =>
       submit: () => callApi(`${path}/cancel`, { method: "POST", body: {} }),
     }));
 
-/** A host that was drained already waits within its turn, so only its own message says so. @param {any} rollout */
-const waitsForCeph = ({ rollout_id, waits_for, drain }) =>
-  waits_for === "ceph" || drain && read(`/v1/rollouts/${rollout_id}/nodes?state=running`, EVERY_MS).value?.items
-      .some((/** @type {{message: string}} */ { message }) => message.includes("waits for Ceph"));
+/** @param {any} rollout */
+function waitsForCeph({ rollout_id, waits_for, drain }) {
+  if (waits_for === "ceph") return true;
+  // A host that waits for Ceph after its drain counts as running, so only its own message shows the wait.
+  return drain && read(`/v1/rollouts/${rollout_id}/nodes?state=running`, EVERY_MS).value?.items
+    .some((/** @type {{message: string}} */ { message }) => message.includes("waits for Ceph"));
+}
 
 /** @param {string} id @param {ReturnType<typeof rightFor>} right */
 const ignoreCephButton = (id, right) =>
@@ -303,7 +311,7 @@ const ignoreCephButton = (id, right) =>
       submit: () => callApi(`/v1/rollouts/${id}/resume`, { method: "POST", body: { ignore_ceph: true } }),
     }));
 
-/** Only for what `Run…` offers: the commands of upgrades and backups are not begun there.
+/** The buttons that repeat a run. Only kinds that `Run…` offers have them, which excludes upgrades and backups.
  * @param {Run} run @param {any} command */
 function againButtons(run, command) {
   if (!command || !offeredKind(command.kind)) return null;
@@ -320,16 +328,16 @@ function againButtons(run, command) {
 }
 
 /** @param {any} rollout */
-function resumeDialog({ rollout_id, state, nodes, max_concurrency, max_failures, pace_binding }) {
+function resumeDialog({ rollout_id, state, nodes, max_concurrency, max_failures, pace_binding: needsApproval }) {
   const values = { max_concurrency: `${max_concurrency}`, max_failures: `${max_failures}`, retry: state === "failed" };
   formDialog("Resume this run", {
     button: "Resume",
     content: () => [
       fieldRow(
         field("At once", values, "max_concurrency"),
-        field(pace_binding ? "Failures allowed" : "Further failures allowed", values, "max_failures"),
+        field(needsApproval ? "Failures allowed" : "Further failures allowed", values, "max_failures"),
       ),
-      pace_binding
+      needsApproval
         ? h("p", null, "This run needs approval: its limits can only be lowered, and its failures keep counting.")
         : nodes.failed > 0 && checkbox(`Retry the ${counted(nodes.failed, "failed node")}`, values, "retry"),
     ],

@@ -7,8 +7,8 @@ import { durationText } from "./words.js";
 /** @typedef {{kind: string, destructive: boolean, login: string, fields: Field[]}} Kind */
 /** @typedef {Record<string, any>} Values */
 
-const TEXTS = ["max_concurrency", "max_failures", "canary", "window"];
-const DURATIONS = ["soak", "pause", "timeout", "not_before", "not_after"];
+const TEXT_LIMITS = ["max_concurrency", "max_failures", "canary", "window"];
+const DURATION_LIMITS = ["soak", "pause", "timeout", "not_before", "not_after"];
 // Linux takes 128 KiB in one argument.
 const NODES_PER_ARGUMENT = 400;
 
@@ -34,8 +34,8 @@ export const formValuesOf = (payload) =>
 /** The limits of a rollout from the fields that were filled in. @param {Values} typed @returns {Values} */
 export const paceOf = (typed) =>
   Object.fromEntries([
-    ...TEXTS.map((name) => [name, typed[name]?.trim().replace(/\s+%$/, "%")]),
-    ...DURATIONS.map((name) => [`${name}_ms`, parseDuration_ms(typed[name])]),
+    ...TEXT_LIMITS.map((name) => [name, typed[name]?.trim().replace(/\s+%$/, "%")]),
+    ...DURATION_LIMITS.map((name) => [`${name}_ms`, parseDuration_ms(typed[name])]),
   ].filter(([, value]) => value));
 
 /** Words as a shell reads them. @param {string[]} words */
@@ -54,19 +54,23 @@ export function nodeOptions(nodes) {
 /** @param {Values} body for `POST /v1/rollouts` */
 export function commandLine(body) {
   const { kind, payload = {}, nodes } = body, given = Object.keys(payload);
-  const isScript = given.filter((name) => name !== "user").join() === "script", words = ["better-compute"];
+  // The command `script` fits only if the payload has a script and at most a user. Any other payload needs `run`.
+  const isScript = given.filter((name) => name !== "user").join() === "script";
+  const words = ["better-compute"];
   const account = kind === "script.root" ? ["--root"] : payload.user ? ["--user", payload.user] : [];
   if (isScript) words.push("script", "--file", "-", ...account);
   else if (kind) words.push("run", kind, ...(given.length ? ["--payload", JSON.stringify(payload)] : []));
   else {
     words.push("rollouts", ...(body.sections ? ["spec", JSON.stringify(body.sections)] : ["upgrade", body.version]));
-    // These two have a canary unless told otherwise, and only they take a reason.
+    // `rollouts spec` and `rollouts upgrade` have a canary by default, and only they take a reason.
     if (!body.canary) words.push("--canary", "0");
     if (body.why) words.push("--why", body.why);
   }
   const option = (/** @type {string} */ name) => `--${name.replace("_", "-")}`;
-  for (const name of TEXTS) if (body[name]) words.push(option(name), body[name]);
-  for (const name of DURATIONS) if (body[`${name}_ms`]) words.push(option(name), durationText(body[`${name}_ms`]));
+  for (const name of TEXT_LIMITS) if (body[name]) words.push(option(name), body[name]);
+  for (const name of DURATION_LIMITS) {
+    if (body[`${name}_ms`]) words.push(option(name), durationText(body[`${name}_ms`]));
+  }
   if (body.unbatched) words.push("--unbatched");
   if (body.skip_occupied) words.push("--skip-occupied");
   if (body.drain) words.push("--drain");

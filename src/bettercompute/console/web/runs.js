@@ -33,38 +33,26 @@ export const nodeState = (state) => NODE_STATES_BY_COMMAND_STATE[state] ?? state
 /** `stateBadge` shows "running" in green, as for a VM. A running run has not succeeded yet. @param {string} state */
 export const runBadge = (state) => state === "running" ? badge("busy", "Running") : stateBadge(state);
 
+/** @param {any} rollout @returns {string} */
+function rolloutTitle({ type, kind, sections, version, image, follows }) {
+  if (type === "command") return kind;
+  if (type === "upgrade") return `upgrade to ${version}`;
+  if (type === "spec") {
+    // `follows` is a selector whose future matches get the spec too. An empty one matches every node.
+    const following = typeof follows === "string" ? ` following ${follows || "all nodes"}` : "";
+    return `spec of ${sections.join(", ")}${following}`;
+  }
+  return `${type} ${image || "machines"}`;
+}
+
 /** @param {any} rollout @returns {Run} */
-export function runOfRollout(
-  {
-    rollout_id,
-    type,
-    kind,
-    sections,
-    version,
-    image,
-    created_by,
-    created_at,
-    state,
-    nodes,
-    why,
-    waits_for,
-    program,
-    first_nodes,
-    follows,
-  },
-) {
-  const title = type === "upgrade"
-    ? `upgrade to ${version}`
-    : type === "spec"
-    ? `spec of ${sections.join(", ")}${typeof follows === "string" ? ` following ${follows || "all nodes"}` : ""}`
-    : type === "command"
-    ? kind
-    : `${type} ${image || "machines"}`;
+export function runOfRollout(rollout) {
+  const { rollout_id, type, created_by, created_at, state, nodes, why, waits_for, program, first_nodes } = rollout;
   const noun = ["upgrade", "spec", "command"].includes(type) ? "node" : "machine";
   return {
     id: rollout_id,
     noun,
-    title,
+    title: rolloutTitle(rollout),
     by: created_by,
     at: created_at,
     state,
@@ -80,9 +68,8 @@ export function runOfRollout(
 export function runOfBatch(batch) {
   const counts = Object.fromEntries(Object.keys(STATES).map((state) => [state, 0]));
   for (const [state, count] of Object.entries(batch.counts)) counts[nodeState(state)] += count;
-  const state = counts.waiting
-    ? "running"
-    : ["running", "failed", "cancelled"].find((candidate) => counts[candidate]) ?? "succeeded";
+  const isOpen = counts.waiting || counts.running;
+  const state = isOpen ? "running" : ["failed", "cancelled"].find((candidate) => counts[candidate]) ?? "succeeded";
   const { program, first_nodes } = batch;
   return {
     id: batch.batch_id,
@@ -112,17 +99,16 @@ export const countsText = ({ counts }) =>
     .join(" · ");
 
 /** @param {any} limits of a rollout */
-export const paceText = ({ max_concurrency, max_failures, canaries, soak_ms, pause_ms, watch_ms }) =>
-  [
+export function paceText({ max_concurrency, max_failures, canaries, soak_ms, pause_ms, watch_ms }) {
+  const soak = soak_ms ? `, then wait ${durationText(soak_ms)}` : "";
+  return [
     `${number(max_concurrency)} at once`,
     max_failures ? `halts after more than ${counted(max_failures, "failure")}` : "halts at the first failure",
-    canaries &&
-    `${number(canaries)} ${canaries === 1 ? "canary" : "canaries"} first${
-      soak_ms ? `, then wait ${durationText(soak_ms)}` : ""
-    }`,
+    canaries && `${number(canaries)} ${canaries === 1 ? "canary" : "canaries"} first${soak}`,
     pause_ms && `${durationText(pause_ms)} between nodes`,
     watch_ms && `each node is watched for ${durationText(watch_ms)}`,
   ].filter(Boolean).join(" · ");
+}
 
 /** @param {Run} run */
 export const progressBar = ({ counts }) =>

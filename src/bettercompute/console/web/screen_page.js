@@ -58,7 +58,7 @@ function mediaBar() {
   );
 }
 
-/** It stands outside the screen, where no guest can imitate it. @param {string} endMessage */
+/** The footer is outside the guest's screen, so that no guest can imitate it. @param {string} endMessage */
 const endFooter = (endMessage) =>
   h(
     "footer",
@@ -75,7 +75,7 @@ async function refresh() {
     frame.me ??= await callApi("/v1/me");
     instance = await callApi(`/v1/instances/${id}`);
     showsDrives ??= instance.isos.some(Boolean);
-    // A control plane that was away is tried again by itself.
+    // The last request failed and this one worked, so the control plane is back: reconnect the screen.
     if (problem) guestScreen?.retry();
     problem = "";
   } catch (error) {
@@ -89,7 +89,7 @@ paint();
 if (id && !session.token && localStorage.getItem(sessionKey(PORTAL))) {
   location.replace(`${PORTAL}servers/${id}/console`);
 } else if (id) {
-  // A view may ask for a drawing while it is drawn.
+  // A view may call `draw` during `paint`, so the next painting waits until this one has ended.
   pageEvents.addEventListener("change", () => queueMicrotask(paint));
   pageEvents.addEventListener("acted", refresh);
   setInterval(refresh, EVERY_MS);

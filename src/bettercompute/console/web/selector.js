@@ -19,7 +19,7 @@ export const NODE_COLUMNS = [
   ...["name", "node", "tenant", "owner", "instances", "bookings", "enabled", "unconfirmed", "standing", "daemon"],
   ...["gateway", "epoch", "seen", "host", "address", "system", "since", "hardware", "status", "customer", "IP address"],
 ];
-/** These words narrow a list of names, and are no part of it. */
+/** These words are never read as names: `web-1 web-2 locked` means the locked ones of these two. */
 const FLAG_WORDS = ["condition", "locked", "revoked", "quarantined"];
 
 /** `names` is set if the words are a list of names, of which any may match. Only `isName` can recognise such a list.
@@ -29,16 +29,16 @@ export function parse(text, isName) {
   /** @type {Requirement[]} */ const requirements = [];
   /** @type {string[]} */ const words = [];
   /** @param {string} part @returns {boolean} whether it was a requirement */
-  const take = (part) => {
+  const addIfRequirement = (part) => {
     const found = requirement(part);
     if (found) requirements.push(found);
     return found !== null;
   };
-  // A comma within parentheses or brackets separates values.
+  // Split at commas, except within `rack in (1,2)` or `web-[1,3-5]`.
   for (const part of text.split(/,(?![^(]*\))(?![\d,-]*\])/).map((entry) => entry.trim()).filter(Boolean)) {
-    if (take(part)) continue;
+    if (addIfRequirement(part)) continue;
     // In a search box, people also join terms by spaces.
-    for (const word of part.split(/\s+/)) if (!take(word)) words.push(word.toLowerCase());
+    for (const word of part.split(/\s+/)) if (!addIfRequirement(word)) words.push(word.toLowerCase());
   }
   const names = isName && listedNames(words.filter((word) => !FLAG_WORDS.includes(word)), isName);
   return { requirements, words: words.filter((word) => !names || FLAG_WORDS.includes(word)), names };
@@ -80,16 +80,21 @@ export function fieldOrLabel(node, key) {
 /** @param {FleetNode} node @param {ReturnType<typeof parse>} wanted */
 export function matchesSearch(node, { requirements, words, names }) {
   if (names && !names.has(node.id)) return false;
-  return requirements.every(({ key, values, negated }) => {
-    const value = fieldOrLabel(node, key);
-    return (value !== undefined && (values === null || values.includes(value))) !== negated;
-  }) && words.every((word) =>
-    node.id.includes(word) || node.site.includes(word) || node.address.startsWith(word) ||
-    node.peer_address?.startsWith(word) || node.hostname?.toLowerCase().includes(word) ||
-    flagWords(node).includes(word) ||
-    word === "condition" && hasCondition(node) || node.conditions?.some((type) =>
-      type.toLowerCase().startsWith(word)
-    ) ||
-    Object.entries(node.labels).some(([key, value]) => key.toLowerCase() === word || value.toLowerCase().includes(word))
-  );
+  return requirements.every((required) => meets(node, required)) && words.every((word) => hasWord(node, word));
 }
+
+/** @param {FleetNode} node @param {Requirement} requirement */
+function meets(node, { key, values, negated }) {
+  const value = fieldOrLabel(node, key);
+  const hasValue = value !== undefined && (values === null || values.includes(value));
+  return negated ? !hasValue : hasValue;
+}
+
+/** @param {FleetNode} node @param {string} word in lower case */
+const hasWord = (node, word) =>
+  node.id.includes(word) || node.site.includes(word) || node.address.startsWith(word) ||
+  node.peer_address?.startsWith(word) || node.hostname?.toLowerCase().includes(word) ||
+  flagWords(node).includes(word) ||
+  (word === "condition" && hasCondition(node)) ||
+  node.conditions?.some((type) => type.toLowerCase().startsWith(word)) ||
+  Object.entries(node.labels).some(([key, value]) => key.toLowerCase() === word || value.toLowerCase().includes(word));

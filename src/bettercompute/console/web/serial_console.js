@@ -44,14 +44,15 @@ const loadStyles = () =>
 
 class SerialConsole {
   /** @type {HTMLElement | null} */ place = null;
-  /** Null: this installation has no xterm.js. @type {import("./terminal_screen.js").TerminalScreen | null | undefined} */
+  /** Undefined while xterm.js loads, and null if this installation lacks it.
+   * @type {import("./terminal_screen.js").TerminalScreen | null | undefined} */
   #terminal;
   /** First the log, then the line. @type {Tunnel | undefined} */ #tunnel;
   #isOnSerialLine = false;
   /** Why nothing more will come, as a sentence. */
   #endMessage = "";
-  /** The state of the guest at the last attempt. A guest that has started since then is connected again. */
-  #triedStart = "";
+  /** The instance's `state_since` at the last attempt. If the guest has started since then, the console reconnects. */
+  #stateSinceAtLastTry = "";
   #isClosed = false;
 
   /** @param {string} id */
@@ -61,10 +62,10 @@ class SerialConsole {
 
   /** @param {Detail} instance */
   view(instance) {
-    const hasStarted = instance.state === "running" && instance.state_since !== this.#triedStart;
+    const hasStartedSince = instance.state === "running" && instance.state_since !== this.#stateSinceAtLastTry;
     // "replaced": somebody else has taken the console over, and reconnecting would take it back.
-    const isDue = !this.#tunnel || this.#endMessage && hasStarted && this.#tunnel.reason !== "replaced";
-    if (this.#terminal && isDue) this.#connect(instance);
+    const shouldConnect = !this.#tunnel || (this.#endMessage && hasStartedSince && this.#tunnel.reason !== "replaced");
+    if (this.#terminal && shouldConnect) this.#connect(instance);
     if (this.#terminal === null) return quiet(withCode(wording.notInstalled("terminal", `console ${this.id}`)));
     const onchange = (/** @type {any} */ event) => this.#terminal?.announceOutput(event.target.checked);
     const state = this.#tunnel?.state, hint = "Ctrl+Shift+C copies · Ctrl+. moves the focus out";
@@ -110,7 +111,8 @@ class SerialConsole {
   /** @param {Detail} instance */
   #connect(instance) {
     this.#terminal?.erase();
-    [this.#triedStart, this.#endMessage] = [instance.state_since, ""];
+    this.#stateSinceAtLastTry = instance.state_since;
+    this.#endMessage = "";
     const whyNoLine = instance.state !== "running" && `The console connects when the ${wording.noun} runs.`;
     const dialLine = () => this.#dial(instance, "serial", () => "The guest has closed its serial console.");
     this.#dial(instance, "log", () => {
@@ -121,7 +123,7 @@ class SerialConsole {
     });
   }
 
-  /** @param {Detail} instance @param {string} name
+  /** Open a tunnel into the terminal. @param {Detail} instance @param {string} name "log" or "serial"
    * @param {() => string} completed called at an orderly end; it returns the sentence to show */
   #dial(instance, name, completed) {
     if (this.#isClosed) return;
@@ -131,7 +133,8 @@ class SerialConsole {
     };
     const output = (/** @type {Uint8Array} */ data) => this.#isClosed || this.#terminal?.write(data);
     const tunnel = new Tunnel(instancePath(instance), { op: "console", name, why: "web console" }, { output, changed });
-    [this.#tunnel, this.#isOnSerialLine] = [tunnel, name === "serial"];
+    this.#tunnel = tunnel;
+    this.#isOnSerialLine = name === "serial";
     draw();
   }
 

@@ -65,6 +65,14 @@ const removalButton = (verb, right, { name, path, effect }) =>
       }),
   );
 
+/** @param {any} token */
+function scopeText({ role, labels, self_service, customer_prefix }) {
+  if (role === "shop") return `The customers ${customer_prefix}*`;
+  const customer = labels?.[OWNER_LABEL];
+  if (customer) return `The customer ${customerName(customer)}${self_service ? ", with self-service" : ""}`;
+  return labelsText(labels) || "All nodes";
+}
+
 const apiTokens = () =>
   panel(
     "API tokens",
@@ -77,12 +85,7 @@ const apiTokens = () =>
         Name: ({ name }) => name,
         Role: ({ role }) => role,
         "Login on nodes": ({ login }) => login,
-        Scope: ({ role, labels, self_service, customer_prefix }) =>
-          role === "shop"
-            ? `The customers ${customer_prefix}*`
-            : labels?.[OWNER_LABEL]
-            ? `The customer ${customerName(labels[OWNER_LABEL])}${self_service ? ", with self-service" : ""}`
-            : labelsText(labels) || "All nodes",
+        Scope: scopeText,
         Created: ({ created_at, created_by }) => [time(created_at), ` by ${created_by}`],
         Expires: ({ revoked_at, expires_at }) =>
           revoked_at ? ["Revoked ", time(revoked_at)] : time(expires_at) ?? "Never",
@@ -108,18 +111,17 @@ function tokenDialog() {
     self_service: false,
     prefix: "",
   };
-  const body = () => {
-    const { name, role, login, lasts } = values, owner = values.owner.trim();
-    /** @type {{customer_prefix?: string, owner?: string, self_service?: boolean, login?: string | null, labels?: Record<string, string>}} */
-    const scope = role === "shop"
-      ? { customer_prefix: values.prefix.trim() }
-      : role === "detector"
-      ? {}
-      : owner
-      ? { owner, self_service: values.self_service }
-      : { login: login || null, labels: parseLabels(values.labels) };
-    return { name: name.trim(), role, ttl_ms: parseDuration_ms(lasts), ...scope };
-  };
+  /** @returns {{customer_prefix?: string, owner?: string, self_service?: boolean, login?: string | null, labels?: Record<string, string>}} */
+  function chosenScope() {
+    if (values.role === "shop") return { customer_prefix: values.prefix.trim() };
+    if (values.role === "detector") return {};
+    if (values.owner.trim()) return { owner: values.owner.trim(), self_service: values.self_service };
+    return { login: values.login || null, labels: parseLabels(values.labels) };
+  }
+  function body() {
+    const scope = chosenScope();
+    return { name: values.name.trim(), role: values.role, ttl_ms: parseDuration_ms(values.lasts), ...scope };
+  }
   formDialog("New API token", {
     button: "Create",
     content: () => [
@@ -137,6 +139,7 @@ function tokenDialog() {
         quiet("It manages only these customers and their instances."),
       ],
       values.role === "detector" && quiet("It can only null-route IP addresses, for at most a day."),
+      // `ROLES` are the ordinary ones, without "shop" and "detector". Their scope is a customer, or else nodes.
       ROLES.includes(values.role) && field("Only for the customer", values, "owner", {
         placeholder: "empty for a token of the provider",
       }),
@@ -231,9 +234,10 @@ const joinTokens = () =>
     pagedList("/v1/tokens", "There is no join token.", (tokens) =>
       table(tokens, "token_id", {
         Node: ({ used_node_id, node_id }) => used_node_id ? nodeLink(used_node_id) : node_id ?? "Any",
-        Status: (
-          { state, uses, uses_left },
-        ) => [stateBadge(state.replace("-", " ")), uses > 1 && ` ${uses_left} of ${uses} left`],
+        Status: ({ state, uses, uses_left }) => [
+          stateBadge(state.replace("-", " ")),
+          uses > 1 && ` ${uses_left} of ${uses} left`,
+        ],
         Site: ({ site }) => site,
         Role: ({ role }) => role,
         Labels: (token) => labelsText(token.labels),
@@ -309,10 +313,7 @@ function secretDialog() {
   });
 }
 
-const FORMATS = [{ value: "json", text: "The event as JSON" }, {
-  value: "slack",
-  text: "A chat message",
-}];
+const FORMATS = [{ value: "json", text: "The event as JSON" }, { value: "slack", text: "A chat message" }];
 
 /** @param {string} name */
 const webhookPath = (name) => `/v1/webhooks/${encodeURIComponent(name)}`;
@@ -391,7 +392,7 @@ function changeWebhookDialog({ name, origin, events, format, state, failure }) {
         url: values.url.trim() || null,
         events: splitList(values.events),
         format: values.format,
-        // Untouched, it must not undo a pause that began while the dialog was open.
+        // Null changes nothing, so an untouched box cannot undo a pause that began while the dialog was open.
         paused: values.paused === wasPaused ? null : values.paused,
         position: values.skip ? failure.position : null,
       };

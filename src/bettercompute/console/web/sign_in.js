@@ -6,8 +6,9 @@ import { h } from "./dom.js";
 import { draw, frame } from "./frame.js";
 
 const LOOPBACK = /^(localhost|127(\.\d+){3}|\[::1\])$/;
-const OIDC = "/v1/sessions/oidc", BEGUN_KEY = "better-compute.sign-in";
-/** `issuer` is the host of the company's accounts. Null: there is none. Undefined: not known yet.
+const OIDC = "/v1/sessions/oidc", OIDC_ATTEMPT_KEY = "better-compute.sign-in";
+/** `issuer` is the host of the single sign-on (OIDC): null if there is none, and undefined until the API has answered.
+ * `asked_ms` is when the API was last asked for it.
  * @type {{error: string, busy: boolean, issuer?: string | null, asked_ms: number}} */
 const state = { error: "", busy: false, asked_ms: -Infinity };
 const redirectUrl = () => `${location.origin}/console/`;
@@ -30,8 +31,8 @@ export function takeLinkFromAddress() {
   return code;
 }
 
-/** Follow a shop's link. One who is signed in to another account is asked first, because anybody can send a link to an
- * account of their own. @param {string} code */
+/** Follow a shop's sign-in link. A user who is signed in to another account is asked first: an attacker could send a
+ * link to the attacker's own account. @param {string} code */
 export async function followLink(code) {
   const before = frame.me;
   const hasWorked = await runStep(async () => {
@@ -71,7 +72,7 @@ async function storeSession({ token }) {
 const goToIssuer = () =>
   runStep(async () => {
     const { url, ...begun } = await callApi(OIDC, { method: "POST", body: { redirect: redirectUrl() } });
-    sessionStorage.setItem(BEGUN_KEY, JSON.stringify({ ...begun, view: location.pathname + location.search }));
+    sessionStorage.setItem(OIDC_ATTEMPT_KEY, JSON.stringify({ ...begun, view: location.pathname + location.search }));
     location.assign(url);
   });
 
@@ -79,9 +80,10 @@ const goToIssuer = () =>
 export async function returnFromIssuer() {
   const answer = new URLSearchParams(location.search);
   if (location.pathname !== "/console/" || !(answer.has("code") || answer.has("error"))) return;
-  const begun = JSON.parse(sessionStorage.getItem(BEGUN_KEY) ?? "null");
-  sessionStorage.removeItem(BEGUN_KEY);
-  // Otherwise a link could sign its reader in as the link's author, or put the author's words on this page.
+  const begun = JSON.parse(sessionStorage.getItem(OIDC_ATTEMPT_KEY) ?? "null");
+  sessionStorage.removeItem(OIDC_ATTEMPT_KEY);
+  // Accept only the answer to a sign-in that this tab began. Otherwise a crafted link could sign its reader in as the
+  // attacker, or put the attacker's words on this page.
   const isOurs = begun !== null && answer.get("state") === begun.state;
   history.replaceState(null, "", isOurs ? begun.view : "/console/");
   await runStep(async () => {
@@ -103,9 +105,11 @@ function issuer() {
   return state.issuer;
 }
 
-/** Take a step of signing in, and show why it fails. @param {() => Promise<void>} step @returns {Promise<boolean>} */
+/** Run a step of signing in, and show its error if it fails.
+ * @param {() => Promise<void>} step @returns {Promise<boolean>} whether it has worked */
 async function runStep(step) {
-  [state.error, state.busy] = ["", true];
+  state.error = "";
+  state.busy = true;
   draw();
   try {
     await step();

@@ -10,7 +10,8 @@ import { parseJson } from "./inputs.js";
 import { facts, loadingOrError, quiet, stateBadge, table, time } from "./lists.js";
 import { columns, panel } from "./parts.js";
 
-/** @typedef {{text: string, generation: number, spec: any}} Draft the text, and the generation that it began from */
+/** The edited text, with the generation and the spec that it began from.
+ * @typedef {{text: string, generation: number, spec: any}} Draft */
 
 const OPERATOR = { needs: "operator" };
 /** By node. A draft outlives a look at other views. @type {Map<string, Draft>} */
@@ -33,7 +34,9 @@ function editable(id, spec) {
 export function specEditor(id) {
   const reading = read(`/v1/nodes/${id}/spec`), current = reading.value;
   if (!current) return loadingOrError(reading);
-  const generation = current.set_generation, spec = editable(id, current.spec), kept = drafts.get(id);
+  // `set_generation` is the last generation that somebody saved. Changes to a host's own sections do not raise it.
+  const generation = current.set_generation;
+  const spec = editable(id, current.spec), kept = drafts.get(id);
   const isEdited = kept !== undefined && kept.text !== asJson(kept.spec);
   // An unedited draft is replaced when somebody saves a newer generation.
   const draft = kept && (isEdited || kept.generation >= generation) ? kept : { text: asJson(spec), generation, spec };
@@ -96,8 +99,8 @@ function changes({ text, spec }) {
     // The API keeps `access` unless the new spec names it.
     const kept = spec?.access ? { access: spec.access } : {};
     const before = new Set(leaves(spec)), after = new Set(leaves({ ...kept, ...parseJson("This", text) }));
-    const removed = [...before].filter((line) => !after.has(line)),
-      added = [...after].filter((line) => !before.has(line));
+    const removed = [...before].filter((line) => !after.has(line));
+    const added = [...after].filter((line) => !before.has(line));
     return { lines: [...removed.map((line) => `- ${line}`), ...added.map((line) => `+ ${line}`)], problem: "" };
   } catch (error) {
     return { lines: [], problem: /** @type {Error} */ (error).message };
@@ -115,10 +118,17 @@ function saveDialog(id, draft) {
     button: "Save",
     content: () => [diffView(changes(draft).lines), field("Reason", body, "why", { autofocus: true })],
     submit: async () => {
-      const saved = await callApi(`/v1/nodes/${id}/spec`, { method: "PUT", body }), spec = editable(id, saved.spec);
+      const saved = await callApi(`/v1/nodes/${id}/spec`, { method: "PUT", body });
+      const spec = editable(id, saved.spec);
       drafts.set(id, { text: asJson(spec), generation: saved.generation, spec });
     },
   });
+}
+
+/** @param {string} id @param {number} generation @param {Draft} draft */
+async function loadIntoDraft(id, generation, draft) {
+  const { spec } = await callApi(`/v1/nodes/${id}/spec?generation=${generation}`);
+  draft.text = asJson(editable(id, spec));
 }
 
 /** @param {string} id @param {Draft} draft */
@@ -129,8 +139,6 @@ const generations = (id, draft) =>
     Changed: ({ changed }) => changed.join(", "),
     Reason: ({ why }) => why,
     "": ({ generation }) =>
-      generation !== draft.generation && guardedButton("Open in the editor", {}, () =>
-        runAction(async () =>
-          draft.text = asJson(editable(id, (await callApi(`/v1/nodes/${id}/spec?generation=${generation}`)).spec))
-        )),
+      generation !== draft.generation &&
+      guardedButton("Open in the editor", {}, () => runAction(() => loadIntoDraft(id, generation, draft))),
   });

@@ -5,9 +5,9 @@ import { openScreen } from "./terminal_screen.js";
 import { SIGNED_OUT, Tunnel } from "./tunnel.js";
 
 const params = new URLSearchParams(location.search);
-const node = params.get("node")?.trim() ?? "",
-  isLogs = params.has("logs"),
-  isRoot = ["", "1", "true"].includes(params.get("root") ?? "no");
+const node = params.get("node")?.trim() ?? "";
+const isLogs = params.has("logs");
+const isRoot = ["", "1", "true"].includes(params.get("root") ?? "no");
 const title = `${isLogs ? "Logs of" : "Terminal on"} ${node || "no node"}${isRoot ? " as root" : ""}`;
 const request = {
   op: "exec",
@@ -50,19 +50,19 @@ function controls() {
   ];
 }
 
-/** It stands outside the screen, where no program can imitate or erase it. @param {string} endMessage */
+/** The footer is outside the terminal, so that no program can imitate or erase it. @param {string} endMessage */
 function endFooter(endMessage) {
   return h(
     "footer",
     { mounted: (/** @type {HTMLElement} */ footer) => footer.querySelector("button")?.focus() },
-    sentence(endMessage),
+    alertView(endMessage),
     endMessage === SIGNED_OUT && h("a", { href: "/console/", target: "_blank" }, "Sign in"),
     h("button", { type: "button", class: "main", onclick: connect }, "Reconnect"),
   );
 }
 
-/** Commands stand between backticks. @param {string} text */
-function sentence(text) {
+/** An alert, in which text between backticks is shown as code. @param {string} text */
+function alertView(text) {
   return h("p", { role: "alert" }, text.split("`").map((part, index) => index % 2 ? h("code", null, part) : part));
 }
 
@@ -84,7 +84,7 @@ function sendSize() {
   if (terminal) tunnel?.resize(terminal.size);
 }
 
-// Ctrl+W erases a word in a shell, and closes the tab in a browser.
+// Ask before the tab closes: people press Ctrl+W to erase a word in the shell.
 addEventListener("beforeunload", (event) => {
   if (tunnel?.isOpen && !isLogs) event.preventDefault();
 });
@@ -97,11 +97,11 @@ const terminal = !node ? null : await openScreen(main, {
   left: () => document.querySelector("a")?.focus(),
 });
 if (terminal) connect();
-else if (!node) render(main, sentence("The address names no node: end it with `?node=ID`."));
+else if (!node) render(main, alertView("The address names no node: end it with `?node=ID`."));
 else {
-  // The name comes from a link, and people paste this into a shell.
+  // People paste this command into a shell, so a name from a crafted link must not get into it.
   const name = /^\w[\w.-]*$/.test(node) ? node : "NODE";
   const program = isLogs ? ` -- ${request.argv.join(" ")}` : "";
   const command = `better-compute exec -it ${isRoot ? "--root " : ""}${name}${program}`;
-  render(main, sentence(`This installation has no terminal for the browser; \`${command}\` opens the same one.`));
+  render(main, alertView(`This installation has no terminal for the browser; \`${command}\` opens the same one.`));
 }

@@ -17,7 +17,7 @@ let areStylesRouted = false;
 
 /** Return null if this installation has no xterm.js. @param {HTMLElement} place @param {Listener} listener */
 export async function openScreen(place, listener) {
-  // By computed names, which `deno check` does not follow.
+  // xterm.js may be missing. The names are computed, so that `deno check` does not try to follow them.
   const loading = ["xterm", "addon-fit"].map((name) =>
     import(new URL(`terminal/${name}/lib/${name}.mjs`, import.meta.url).href)
   );
@@ -40,6 +40,7 @@ export async function openScreen(place, listener) {
   fitter.fit();
   const observer = new ResizeObserver(() => fitter.fit());
   observer.observe(place);
+  // This empty addon only stops the observer when the terminal is disposed.
   xterm.loadAddon({ activate() {}, dispose: () => observer.disconnect() });
   return new TerminalScreen(xterm, listener);
 }
@@ -80,7 +81,7 @@ export class TerminalScreen {
     this.#xterm.options.screenReaderMode = isOn;
   }
 
-  /** Make ready for a program, whatever modes the one before it has left. */
+  /** Prepare for a new program: reset the modes that the last one has left, start a fresh line, and take the focus. */
   begin() {
     const { cursorX, type } = this.#xterm.buffer.active;
     this.write(new TextEncoder().encode(RESET_MODES + (cursorX || type === "alternate" ? "\r\n" : "")));
@@ -98,7 +99,7 @@ export class TerminalScreen {
     if (!this.#isDrawing) this.#drawNext();
   }
 
-  /** For a page that goes on without its terminal. */
+  /** Dispose of the terminal, and of the style sheets that `routeStylesThroughObjectModel` has adopted for it. */
   close() {
     this.#waiting = [];
     this.#xterm.dispose();

@@ -11,7 +11,7 @@
 // deno-lint-ignore no-control-regex
 const TOKEN = /\x1b\[([0-?]*)[ -/]*([@-~]|$)|\x1b[\]PX^_][^\x07\x1b\n]*\x07?|\x1b[ -/]*[0-~]?|[^]/gu;
 const CONTROL = /^(?!\t)\p{Cc}/u;
-// For a dark ground, on which each is legible.
+// For a dark background, on which each is legible.
 const COLOURS = (
   "#8b939b #f2867e #7ec98f #e2c06c #7fb0ff #d2a0ee #6cc9d2 #d4d8dc " +
   "#a3abb3 #ffa59e #9fe3ae #f7dc93 #a5c8ff #e6c0fa #97e2e9 #ffffff"
@@ -33,7 +33,9 @@ const PLAIN = { color: "", backgroundColor: "", fontWeight: "", fontStyle: "", t
 /** @param {string} written @returns {Span[]} */
 export function renderTerminal(written) {
   /** @type {Span[][]} */ const lines = [[]];
-  let row = 0, column = 0, style = PLAIN, blanksLeft = written.length + 200;
+  let row = 0, column = 0, style = PLAIN;
+  // Moving right fills the gap with blanks. They are limited, or a few bytes could make a line of billions.
+  let blanksLeft = written.length + 200;
   for (const [token, parameters, command] of written.matchAll(TOKEN)) {
     const line = lines[row];
     if (command === "m") style = styled(style, parameters);
@@ -57,6 +59,11 @@ export function renderTerminal(written) {
     }
   }
   if (!lines.at(-1)?.length) lines.pop();
+  return mergeCells(lines);
+}
+
+/** Join the lines, and merge neighbouring characters of the same style. @param {Span[][]} lines */
+function mergeCells(lines) {
   /** @type {Span[]} */ const pieces = [];
   for (const cell of lines.flatMap((line, index) => index ? [{ text: "\n", style: PLAIN }, ...line] : line)) {
     const last = pieces.at(-1);
@@ -71,14 +78,13 @@ function styled(style, parameters) {
   const codes = parameters.replaceAll("::", ":").split(/[;:]/).map(Number).values();
   const next = () => codes.next().value || 0;
   for (const code of codes) {
-    // 30-37 and 90-97 colour the text, 40-47 and 100-107 its ground. 38 and 48 are followed by an index or by RGB.
+    // 30-37 and 90-97 colour the text, 40-47 and 100-107 its background. After 38 and 48 comes `5;INDEX` or `2;R;G;B`.
     const property = code >= 40 && code < 50 || code >= 100 ? "backgroundColor" : "color";
     /** @type {string | undefined} */ let colour;
+    const isNamedColour = code % 10 < 8 && [3, 4, 9, 10].includes(Math.floor(code / 10)), isBright = code >= 90;
     if (code === 38 || code === 48) colour = next() === 5 ? indexed(next()) : `rgb(${next()} ${next()} ${next()})`;
-    else if (code % 10 < 8 && [3, 4, 9, 10].includes(Math.floor(code / 10))) {
-      colour = COLOURS[code % 10 + (code >= 90 ? 8 : 0)];
-    }
-    // Text is never as dark as its ground, and a ground is only a tint: no pair of colours hides anything.
+    else if (isNamedColour) colour = COLOURS[code % 10 + (isBright ? 8 : 0)];
+    // Text is never as dark as its background, and a background is only a tint: no pair of colours hides anything.
     const mixed = property === "color" ? `oklch(from ${colour} max(l, .65) c h)` : `rgb(from ${colour} r g b / .25)`;
     style = code === 0 ? PLAIN : { ...style, ...(colour ? { [property]: mixed } : STYLES[code]) };
   }

@@ -28,7 +28,8 @@ import { exactSize, size } from "./words.js";
 const POOLS_EVERY_MS = 30_000;
 const PURPOSE = "A volume is a disk in a storage pool. It outlives VMs, and is billed whether it is attached or not.";
 
-/** A token with a label scope cannot read the pools. @returns {string[] | undefined} */
+/** Undefined while loading, and empty for a token with a label scope, which cannot read the pools.
+ * @returns {string[] | undefined} */
 export const poolNames = () =>
   whyForbidden({ unscoped: true }) ? [] : readAllPages("/v1/pools", POOLS_EVERY_MS).value?.map(({ name }) => name);
 
@@ -41,8 +42,8 @@ const takesVolumes = (instance) => instance.takes_volumes && !isGone(instance) &
 /** @param {Values} volume @param {Values} instance */
 const fits = (volume, instance) => takesVolumes(instance) && instance.pool === volume.pool;
 
-/** With `instance`, its volumes and those that it could get; an instance on a local disk has no panel.
- * With `owner` alone, that owner's. With neither, all, page by page.
+/** With `instance`, list its volumes and those that it could get; an instance on a local disk has no panel.
+ * With only `owner`, list that customer's volumes ("" is the provider). With neither, list all, page by page.
  * @param {{owner?: string, instance?: Values}} whose */
 export function volumesPanel({ instance, owner = instance?.owner }) {
   if (instance && !instance.takes_volumes) return null;
@@ -101,7 +102,8 @@ function buttons(volume, instance) {
 
 /** The owner's instances are read only now, because a list of all volumes has many owners. @param {Values} volume */
 async function chooseInstance(volume) {
-  const path = `/v1/instances?${new URLSearchParams({ owner: volume.owner, limit: "500" })}`, targets = [];
+  const path = `/v1/instances?${new URLSearchParams({ owner: volume.owner, limit: "500" })}`;
+  const targets = [];
   for (let after = ""; after !== null;) {
     const { items, next } = await callApi(withQuery(path, { after }));
     targets.push(...items.filter((/** @type {Values} */ vm) => fits(volume, vm)));

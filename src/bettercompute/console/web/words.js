@@ -7,7 +7,8 @@ const DAY_MS = 86_400_000;
 export const LOCALE = navigator.language.match(/^[a-z]{2,3}(-[A-Z][a-z]{3})?(-[A-Z]{2}|-\d{3})?\b/)?.[0] ?? "en-GB";
 const NUMBER = new Intl.NumberFormat(LOCALE);
 
-/** It formats what `wallClock` returns. Billing's months are Gregorian in every locale.
+/** `wallClock` shifts a moment so that its UTC fields show the page's zone. These formats therefore all use UTC.
+ * The calendar is Gregorian in every locale, as billing's months are.
  * @param {Intl.DateTimeFormatOptions} parts */
 const formatOf = (parts) => new Intl.DateTimeFormat(LOCALE, { ...parts, calendar: "gregory", timeZone: "UTC" });
 const DAY = formatOf({ day: "numeric", month: "short" }), DATE = formatOf({ dateStyle: "medium" });
@@ -111,9 +112,9 @@ export const utc = (moment) => new Date(moment).toISOString().slice(0, 19).repla
 
 /** A duration in the largest unit that keeps it whole, as the command line takes it. @param {number} ms */
 export function durationText(ms) {
-  const [unit, each] = Object.entries({ d: DAY_MS, h: 3_600_000, m: 60_000 }).find(([, each]) => ms % each === 0) ??
-    ["s", 1_000];
-  return `${ms / each}${unit}`;
+  const units = Object.entries({ d: DAY_MS, h: 3_600_000, m: 60_000 });
+  const [unit, unit_ms] = units.find(([, length_ms]) => ms % length_ms === 0) ?? ["s", 1_000];
+  return `${ms / unit_ms}${unit}`;
 }
 
 export const GIB = 2 ** 30;

@@ -15,7 +15,7 @@ import { saveFile } from "./save_file.js";
 import { planTitle, shopLink } from "./server_facts.js";
 import { limitView } from "./spending_limit.js";
 
-/** One thing of a resource, at one price. @typedef {Record<string, any>} Item */
+/** One line of the bill: a charge for one resource, at one price. @typedef {Record<string, any>} Item */
 /** @typedef {{month: string, currency: string, amount: string, closed: boolean, items: Item[], traffic_pool: Record<string, number> | null}} Costs */
 /** The titles of resources by their ids. @typedef {Map<string, string>} Titles */
 
@@ -36,7 +36,7 @@ const CHARGES = {
   credit: "",
 };
 
-/** The lists of what has a title, each with the field that is its id in the ledger. */
+/** The API's lists of resources that have a title, each with the field that holds the ledger's `resource_id`. */
 const TITLED_LISTS = {
   instances: "instance_id",
   volumes: "volume_id",
@@ -44,19 +44,21 @@ const TITLED_LISTS = {
   addresses: "address_id",
 };
 
-/** The titles of the existing resources by id, as a reading. The ledger itself has only names. */
+/** The titles of the existing resources by id, in the form that `whenLoaded` takes. The ledger has only names. */
 function readTitles() {
   const lists = Object.entries(TITLED_LISTS).map(([noun, id]) => ({ id, ...readAllPages(`/v1/${noun}`, EVERY_MS) }));
   const pairs = lists.flatMap(({ id, value }) =>
     value?.map((resource) => /** @type {const} */ ([resource[id], resource.title])) ?? []
   );
-  return lists.find(({ value }) => !value) ?? { value: new Map(pairs), failure: null };
+  const unloadedList = lists.find(({ value }) => !value);
+  return unloadedList ?? { value: new Map(pairs), failure: null };
 }
 
 export function costTab() {
   const servers = readAllPages("/v1/instances", EVERY_MS);
-  const hasShop = servers.value?.some(({ shop_billed }) => shop_billed);
-  if (hasShop && !account()?.plans.length) {
+  const hasShopServers = servers.value?.some(({ shop_billed }) => shop_billed);
+  const ordersOnlyInShop = hasShopServers && !account()?.plans.length;
+  if (ordersOnlyInShop) {
     return panel(
       "",
       {},
@@ -68,8 +70,8 @@ export function costTab() {
       ),
     );
   }
-  const present = new Date().toISOString().slice(0, 7);
-  const month = /^2\d{3}-(0[1-9]|1[0-2])$/.test(urlParam("month")) ? urlParam("month") : present;
+  const currentMonth = new Date().toISOString().slice(0, 7);
+  const month = /^2\d{3}-(0[1-9]|1[0-2])$/.test(urlParam("month")) ? urlParam("month") : currentMonth;
   const reading = read(withQuery("/v1/ledger/costs", { month }), EVERY_MS);
   /** @type {Costs | undefined} */ const costs = reading.value;
   /** @param {string} name @param {number} by */
@@ -82,11 +84,11 @@ export function costTab() {
         "div",
         { class: "panel-head" },
         h("h2", { class: "titles" }, monthName(month)),
-        h("div", { class: "actions" }, step("Previous month", -1), month < present && step("Next month", 1)),
+        h("div", { class: "actions" }, step("Previous month", -1), month < currentMonth && step("Next month", 1)),
       ),
       whenLoaded(reading, summary),
-      costs && month === present && limitView(costs),
-      hasShop && quiet("For servers that you ordered in ", shopLink(), ", the invoices there apply instead."),
+      costs && month === currentMonth && limitView(costs),
+      hasShopServers && quiet("For servers that you ordered in ", shopLink(), ", the invoices there apply instead."),
     ),
     costs && (costs.items.length ? whenLoaded(readTitles(), (titles) => breakdown(costs, titles)) : panel(
       "",
@@ -129,7 +131,7 @@ function poolView({ sent_bytes, allowance_bytes, earned_bytes }) {
   );
 }
 
-/** What the items of one resource belong to.
+/** Infer the type of a resource, and its page in the portal, from the kinds of its charges.
  * @param {Item[]} items @returns {{type: string, path?: string, title?: string}} */
 function resourceOf(items) {
   const [{ resource_id: id, name }] = items;
@@ -147,7 +149,8 @@ function resourceOf(items) {
   return name ? { type: "Server", path: `servers/${id}` } : { type: "Shared by your servers" };
 }
 
-/** @param {Item} item */
+/** What a line is for. Its field `item` names the plan, the licence and so on, or for a volume the kind of storage.
+ * @param {Item} line */
 function chargeOf({ kind, item }) {
   if (kind === "volume" && item) return CHARGES[item];
   const isNamed = !["traffic", "backup-plan"].includes(kind);
@@ -174,7 +177,8 @@ function breakdown(costs, titles) {
 
 /** @param {Item[]} items @param {Titles} titles */
 function resourceView(items, titles) {
-  const [first] = items, { resource_id, name, currency } = first, { type, path, title } = resourceOf(items);
+  const [first] = items, { resource_id, name, currency } = first;
+  const { type, path, title } = resourceOf(items);
   const isDeleted = LISTED_TYPES.includes(type) && !titles.has(resource_id);
   const line = [
     h("b", null, title || titles.get(resource_id) || name || chargeOf(first)),
@@ -183,9 +187,7 @@ function resourceView(items, titles) {
   ];
   const details = () => [
     table(items.map((item, key) => ({ ...item, key })), "key", {
-      For: (
-        item,
-      ) => [
+      For: (item) => [
         chargeOf(item.kind === "instance" ? { ...item, item: planTitle(item.item) } : item),
         item.vcpus > 0 && quiet(sizeOf(item)),
       ],

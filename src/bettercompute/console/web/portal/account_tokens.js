@@ -30,7 +30,8 @@ const LIFETIMES = [
 /** The API appends the account to the name that its customer has given. @param {Token} token */
 const nameOf = ({ name }) => name.split(":")[0];
 
-/** Sign-in links borrow their rights from such a token, whose secret nobody has. @param {Token} token */
+/** Whether the API created the token for sign-in links. Nobody has its secret, and revoking it ends their sessions.
+ * @param {Token} token */
 const isLinkToken = ({ name }) => name.startsWith("link+");
 
 /** @param {Token} token */
@@ -89,21 +90,26 @@ function tokensPanel(valid) {
 
 /** The latest moment at which a new token expires, and a sentence about it. @param {Token[]} valid */
 function expiryLimit(valid) {
-  const days = frame.me?.portal_token_days, own = valid.find(({ actor }) => actor === frame.me?.name);
+  const days = frame.me?.portal_token_days;
+  const signInToken = valid.find(({ actor }) => actor === frame.me?.name);
   const endOf = (/** @type {string | null | undefined} */ time) => time ? Date.parse(time) : Infinity;
+  // Only if the provider sets `portal_token_days` may a token outlast the session that creates it.
   if (!days || !frame.me?.session_id) {
     const end = endOf(frame.me?.expires_at);
     return { end, text: end < Infinity && `It expires with your sign-in at the latest, ${when(end)}.` };
   }
-  const end = Math.min(Date.now() + days * DAY_MS, endOf(own?.expires_at));
-  const cause = own && !isLinkToken(own) ? `the token ${nameOf(own)} is revoked` : "you sign out everywhere";
+  const end = Math.min(Date.now() + days * DAY_MS, endOf(signInToken?.expires_at));
+  const cause = signInToken && !isLinkToken(signInToken)
+    ? `the token ${nameOf(signInToken)} is revoked`
+    : "you sign out everywhere";
   return { end, text: `It expires ${when(end)} at the latest, and also ends if ${cause}.` };
 }
 
 /** The form for a new token. @param {Token[]} valid @param {{title: string, button: string, name?: string}} words
  * @param {(body: object, key: string) => Promise<void>} create */
 function tokenDialog(valid, { title, button, name = "" }, create) {
-  const values = { name, role: "operator", ttl_ms: "" }, { end, text } = expiryLimit(valid);
+  const values = { name, role: "operator", ttl_ms: "" };
+  const { end, text: limitText } = expiryLimit(valid);
   const roles = Object.entries(ROLES).map(([value, words]) => ({ value, ...words }));
   const shorter = LIFETIMES.filter(({ ms }) => Date.now() + ms < end).map(({ ms, text }) => ({ value: `${ms}`, text }));
   const validName = () => nameFrom(values.name, /^[A-Za-z0-9][\w.@-]{0,62}$/);
@@ -119,7 +125,7 @@ function tokenDialog(valid, { title, button, name = "" }, create) {
       ),
       h("div", { class: "wide-tiles" }, tiles("Access", values, "role", roles)),
       choice("Valid for", values, "ttl_ms", [{ value: "", text: "As long as possible" }, ...shorter]),
-      text && h("p", { class: "quiet" }, `${text} For one that lasts longer, `, supportLink(), "."),
+      limitText && h("p", { class: "quiet" }, `${limitText} For one that lasts longer, `, supportLink(), "."),
     ],
     submit: (key) => create({ name: validName(), role: values.role, ttl_ms: Number(values.ttl_ms) || undefined }, key),
   });
@@ -159,13 +165,13 @@ function showFile({ text, cloud, api_token: { expires_at } }) {
   ]);
 }
 
-/** Name the tokens that are revoked together with `makers`, directly or through others.
- * @param {Token[]} makers @param {Token[]} valid */
-function alsoRevoked(makers, valid) {
-  const ended = new Set(makers);
+/** Name the tokens that end with `revoked`: those that they have created, and so on down the chain.
+ * @param {Token[]} revoked @param {Token[]} valid */
+function alsoRevoked(revoked, valid) {
+  const ended = new Set(revoked);
   // A set also iterates over what is added meanwhile.
   for (const { actor } of ended) for (const token of valid) if (token.ends_with === actor) ended.add(token);
-  const names = [...ended].slice(makers.length).map(nameOf).join(", ");
+  const names = [...ended].slice(revoked.length).map(nameOf).join(", ");
   return names && h("p", { class: "anywhere" }, h("b", null, "These API tokens are revoked too: "), names);
 }
 
@@ -194,17 +200,17 @@ const revokeDialog = (token, valid) =>
 
 /** @param {Token[]} tokens @param {Token[]} valid */
 function signOutDialog(tokens, valid) {
-  const own = tokens.find(({ actor }) => actor === frame.me?.name);
+  const signInToken = tokens.find(({ actor }) => actor === frame.me?.name);
   formDialog("Sign out everywhere", {
     button: "Sign out everywhere",
     content: () => [
-      h("p", null, `Everybody who came by a sign-in link needs a new one${own ? ", and so do you" : ""}.`),
+      h("p", null, `Everybody who came by a sign-in link needs a new one${signInToken ? ", and so do you" : ""}.`),
       alsoRevoked(tokens, valid) || h("p", null, "API tokens stay valid."),
     ],
     async submit() {
-      // This session can revoke nothing after its own token.
-      for (const token of tokens) if (token !== own) await revoke(token);
-      if (own) await revoke(own);
+      // This session ends with its own token, so that one goes last.
+      for (const token of tokens) if (token !== signInToken) await revoke(token);
+      if (signInToken) await revoke(signInToken);
     },
   });
 }

@@ -1,5 +1,5 @@
 // @ts-check
-/** Booking GPUs, and extending and ending a booking. What starts a charge states it first, from a quote. */
+/** Booking GPUs, and extending and ending a booking. A dialog shows a quote before it starts a charge. */
 import { callApi, read } from "../api.js";
 import { choice, field, fieldRow, formDialog } from "../dialog.js";
 import { h } from "../dom.js";
@@ -20,14 +20,14 @@ import { sentence } from "./sentence.js";
 const HOUR_MS = 3_600_000, DAY_MS = 24 * HOUR_MS;
 const SITES_EVERY_MS = 60_000, QUOTES_EVERY_MS = 30_000;
 const LENGTHS = { "1 hour": HOUR_MS, "4 hours": 4 * HOUR_MS, "1 day": DAY_MS, "1 week": 7 * DAY_MS };
-const MOMENT = { type: "datetime-local", required: true };
+const DATE_TIME_FIELD = { type: "datetime-local", required: true };
 
 export const readSites = () => read("/v1/booking-sites?limit=500", SITES_EVERY_MS);
 
 /** @param {Booking} booking or its quote */
 export const gpusOf = ({ total_gpus, model }) => model ? `${total_gpus} × ${model}` : counted(total_gpus, "GPU");
 
-/** It changes when quotes are to be asked for again. */
+/** `Preview.watch` asks again whenever its argument changes, so this value renews the quotes periodically. */
 const quoteVersion = () => String(Math.floor(Date.now() / QUOTES_EVERY_MS));
 
 /** @param {string} text a refusal of the API */
@@ -67,7 +67,7 @@ class BookingForm {
     length_ms: String(4 * HOUR_MS),
     ends_at: dateTimeValue(Math.ceil(Date.now() / HOUR_MS) * HOUR_MS + DAY_MS),
   };
-  /** Those of the chosen site. @type {string[]} */
+  /** The GPU models of the chosen site. @type {string[]} */
   #models = [];
 
   /** Each model is quoted, so that its tile says what it costs and when it is free. @type {Preview<Map<string, ModelQuote>>} */
@@ -89,7 +89,7 @@ class BookingForm {
   #request() {
     const { site, gpus, nodes, start, starts_at, length_ms, ends_at } = this.values;
     if (!parseInteger(gpus) || !parseInteger(nodes)) throw new Error("Enter how many GPUs and machines you need.");
-    if (start !== "now" && !starts_at || !length_ms && !ends_at) throw new Error("Enter a date and a time.");
+    if ((start !== "now" && !starts_at) || (!length_ms && !ends_at)) throw new Error("Enter a date and a time.");
     return {
       site,
       gpus: parseInteger(gpus),
@@ -108,16 +108,16 @@ class BookingForm {
     const body = { ...this.#request(), model, ...postponed && { starts_at, ends_at, duration_ms: undefined } };
     const { price } = await callApi(withQuery("/v1/quotes/booking", /** @type {any} */ (body)));
     if (price !== shown.price) {
-      await this.#quotes.watch("changed");
+      await this.#quotes.watch("changed"); // Any new version makes it fetch the quotes again.
       throw new Error("The price has just changed, so nothing was booked. Check the new price, and try again.");
     }
     const { booking_id } = await callApi("/v1/bookings", { method: "POST", body, key });
     navigate(`${base}gpus/${booking_id}`);
   }
 
-  /** Turn to the first location and model that is free, unless the customer has begun to choose.
+  /** Select the first location and model that is free, unless the customer has begun to choose.
    * @param {Site[]} sites */
-  async #findFree(sites) {
+  async #preselectFreeGpus(sites) {
     const untouched = JSON.stringify(this.values), request = this.#request();
     for (const place of sites.flatMap(({ site, models }) => models.map((model) => ({ site, model })))) {
       const quote = await callApi(withQuery("/v1/quotes/booking", { ...request, ...place })).catch(() => null);
@@ -134,9 +134,10 @@ class BookingForm {
     if (!sites.length) return notice("plain", "There are no GPUs to book at the moment.");
     const { values } = this, site = sites.find((candidate) => candidate.site === values.site) ?? sites[0];
     const isOpening = !values.site;
-    [values.site, this.#models] = [site.site, site.models];
+    values.site = site.site;
+    this.#models = site.models;
     if (!site.models.includes(values.model)) values.model = site.models[0];
-    if (isOpening && (sites.length > 1 || site.models.length > 1)) this.#findFree(sites);
+    if (isOpening && (sites.length > 1 || site.models.length > 1)) this.#preselectFreeGpus(sites);
     this.#quotes.watch(quoteVersion());
     const count = { type: "number", min: 1, required: true };
     const lengths = Object.entries(LENGTHS).map(([text, ms]) => ({ value: String(ms), text }));
@@ -151,8 +152,8 @@ class BookingForm {
         choice("Length", values, "length_ms", [...lengths, { value: "", text: "Until a time that I choose" }]),
       ),
       (values.start !== "now" || !values.length_ms) && fieldRow(
-        values.start !== "now" && field(`From (${timeZone()})`, values, "starts_at", MOMENT),
-        !values.length_ms && field(`Until (${timeZone()})`, values, "ends_at", MOMENT),
+        values.start !== "now" && field(`From (${timeZone()})`, values, "starts_at", DATE_TIME_FIELD),
+        !values.length_ms && field(`Until (${timeZone()})`, values, "ends_at", DATE_TIME_FIELD),
       ),
       h(
         "div",
@@ -165,6 +166,7 @@ class BookingForm {
 
   /** @param {string} model */
   #tile(model) {
+    // Unlike `current`, `value` keeps the last answer while the form is being edited, so the tiles do not flicker.
     const { quote, problem } = this.#quotes.value?.get(model) ?? {};
     const free = quote?.postponed ? `Next free ${when(Date.parse(quote.starts_at))}` : "Free at that time";
     return {
@@ -213,7 +215,7 @@ export function extendDialog(booking) {
       const { current, problem } = quote;
       return [
         h("p", null, `It ends ${when(end_ms)}. It can go on at the same price, for as long as its GPUs are free.`),
-        field(`New end (${timeZone()})`, values, "until", MOMENT),
+        field(`New end (${timeZone()})`, values, "until", DATE_TIME_FIELD),
         h("div", { class: "actions" }, Object.entries(LENGTHS).map(shortcut)),
         problem ? refusalView(problem) : h(
           "div",

@@ -57,10 +57,12 @@ export async function confirmQuote(path, shown) {
 /** @param {string} amount */
 const isZero = (amount) => !/[1-9]/.test(amount);
 
-/** @param {Line} line */
+/** A line's label. `item` names the plan, the licence and so on, or for a volume the kind of storage.
+ * @param {Line} line */
 function nameOf({ kind, item, quantity, unit }) {
   if (kind === "volume" && item) return `${KINDS[item]}, ${number(Number(quantity))} ${unit}`;
-  const count = Number(quantity), itemName = kind === "instance" ? planTitle(item) : kind !== "backup-plan" && item;
+  const count = Number(quantity);
+  const itemName = kind === "instance" ? planTitle(item) : kind !== "backup-plan" && item;
   const name = [KINDS[kind] ?? kind, itemName].filter(Boolean).join(" ");
   return unit ? `${name}, ${number(count)} ${unit}` : count === 1 ? name : `${name} × ${count}`;
 }
@@ -71,9 +73,8 @@ function rateText({ kind, price, included_bytes, throttle_bits_per_second: bits 
   const included = `${number(included_bytes / 1e12)} TB of outgoing traffic a month`;
   if (bits) return `After ${included}, the speed is limited to ${speed(bits)}.`;
   if (!price) return "";
-  return `${included_bytes ? `After ${included}, each TB` : "Each TB of outgoing traffic"} costs ${
-    unitPrice(price, currency)
-  }.`;
+  const subject = included_bytes ? `After ${included}, each TB` : "Each TB of outgoing traffic";
+  return `${subject} costs ${unitPrice(price, currency)}.`;
 }
 
 /** Each line of a quote, with what it costs in a month. @param {Quote} quote */
@@ -119,7 +120,7 @@ function changeText({ monthly_change: change, currency }) {
 }
 
 /** @param {Quote} quote */
-const partName = ({ lines }) => lines.every(({ kind }) => kind === "licence") ? "Licences" : "Extras";
+const partialTotalLabel = ({ lines }) => lines.every(({ kind }) => kind === "licence") ? "Licences" : "Extras";
 
 /** A whole quote. For a change of a server, it also says how much more or less that is than now.
  * @param {Quoted} quoted */
@@ -127,12 +128,14 @@ export function quoteView({ quote, failure }) {
   if (failure) return h("p", { role: "alert" }, sentence(failure.message));
   // Without self-service, or with a shop's order, a quote has only a part of the server's total.
   if (quote?.complete === false && isZero(quote.monthly) && isZero(quote.monthly_change)) return null;
+  // For a new order, the change is the whole price.
   const isChange = quote && quote.monthly_change !== quote.monthly;
+  const label = quote?.complete === false ? partialTotalLabel(quote) : isChange ? "New total" : "Total";
   return h(
     "div",
     { class: "quote" },
     quote && quoteLines(quote),
-    quoteTotal({ quote, failure }, quote?.complete === false ? partName(quote) : isChange ? "New total" : "Total"),
+    quoteTotal({ quote, failure }, label),
     isChange && h("p", null, changeText(quote)),
     quote && quoteRates(quote),
   );
@@ -149,6 +152,7 @@ export function chargeDialog(
 ) {
   /** @type {Quote | null} */ let shown = null;
   let mayHaveSucceeded = false;
+  /** Draw the quote, and remember it in `shown` for the check at submission. */
   function charge() {
     shown = null;
     try {
@@ -165,7 +169,7 @@ export function chargeDialog(
     content: () => [h("div", { class: "part" }, content()), charge()],
     isReady: () => shown !== null && isReady(),
     async submit(key) {
-      // After a lost answer the quote may already include this change.
+      // A request that got no answer may have been applied. The quote would then differ, and block the retry.
       if (!mayHaveSucceeded) await confirmQuote(quote(), shown);
       try {
         await submit(key);

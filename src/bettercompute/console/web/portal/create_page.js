@@ -25,7 +25,7 @@ import { sentence } from "./sentence.js";
 /** `query`: the URL's query when the form was begun. `wasTried`: what is missing now counts as an error.
  * @typedef {{query: string, values: Record<string, any>, wasTried?: boolean, isBusy?: boolean, failure?: Error}} Form */
 
-/** It outlasts a look at another page. @type {Form | null} */
+/** The draft order. It is kept here, so that it survives a visit to another page. @type {Form | null} */
 let form = null;
 
 export const createPage = () => [pageHead("Create a server", { back: { name: "Servers", href: base } }), content()];
@@ -48,7 +48,7 @@ function content() {
     }
     if (form?.query !== location.search) {
       form = { query: location.search, values: { ...firstValues(offer), title: unanswered()?.title } };
-      // The list may be older than the backup that the URL names.
+      // The URL may name a backup that is newer than the cached list of images.
       if (!orderOf(offer, form.values).image) rereadAll();
     }
     return formView(form, orderOf(offer, form.values));
@@ -75,21 +75,20 @@ function orderedView({ instance_id, name, title }) {
 function formView(shown, order) {
   const problems = problemsOf(order), priced = !problems.has("plan") && pricedPart(order);
   const path = priced ? quotePath("/v1/quotes/order", priced) : "", quoted = path ? readQuote(path) : null;
-  // A choice that has become impossible is an error at once, and one that is missing only after a try.
-  const errors = new Map(
-    [...problems].filter(([section]) =>
-      shown.wasTried || section === "plan" && order.plan || section === "system" && order.values.image
-    ),
-  );
+  // A problem with something chosen is shown at once. A missing choice is shown only after a try to order.
+  const isChosen = (/** @type {Section} */ section) =>
+    (section === "plan" && order.plan) || (section === "system" && order.values.image);
+  const errors = new Map([...problems].filter(([section]) => shown.wasTried || isChosen(section)));
   const failure = shown.failure ?? quoted?.failure, failedSection = failure && sectionOf(failure);
   if (failedSection) errors.set(failedSection, sentence(failure.message));
   const views = /** @type {Section[]} */ (Object.keys(SECTIONS)).map((name) =>
     sectionView(name, order, errors.get(name))
   );
   const isShownInSection = failedSection && views.some((view) => view && view.props.key === failedSection);
+  const isAwaitingQuote = Boolean(quoted && !quoted.quote && !quoted.failure);
   function oninput() {
     delete shown.failure;
-    // Not at once: a choice has not reported its new value yet, and a drawing would undo it.
+    // A choice stores its value on `change`, which fires after `input`. Drawing now would put the old value back.
     setTimeout(draw);
   }
   return h(
@@ -109,8 +108,7 @@ function formView(shown, order) {
         h("button", {
           type: "button",
           class: "main",
-          disabled: Boolean(whyForbidden(SELF_SERVICE)) || isAtLimit() ||
-            Boolean(quoted && !quoted.quote && !quoted.failure),
+          disabled: Boolean(whyForbidden(SELF_SERVICE)) || isAtLimit() || isAwaitingQuote,
           "aria-busy": String(Boolean(shown.isBusy)),
           onclick: () => submit(shown, order, () => confirmQuote(path, quoted?.quote ?? null)),
         }, shown.isBusy ? "Creating…" : "Create server"),
@@ -134,7 +132,7 @@ function sectionView(name, order, error) {
   );
 }
 
-/** Why no order is possible, whatever is chosen. The frame tells of a suspension and of the spending limit.
+/** Why no order is possible, whatever is chosen. A suspension and the spending limit have banners on every page.
  * @param {Order} order */
 function cannotOrderNotice({ offer }) {
   if (frame.me?.role === "viewer") return notice("plain", "You can look at plans and prices, but you may not order.");
@@ -144,8 +142,9 @@ function cannotOrderNotice({ offer }) {
 
 /** What went wrong that concerns no section. @param {Error | null | undefined} failure */
 function generalError(failure) {
-  const title = unanswered()?.title, isLost = /** @type {any} */ (failure)?.isRefusal === false;
-  const text = title && (!failure || isLost)
+  const title = unanswered()?.title;
+  const isAnswerLost = /** @type {any} */ (failure)?.isRefusal === false;
+  const text = title && (!failure || isAnswerLost)
     ? `Your order of ${title} got no answer, and the server does not exist so far. Try again: it will not be created twice.`
     : failure && sentence(failure.message);
   return text && h("p", { role: "alert" }, text);
@@ -206,7 +205,7 @@ async function submit(shown, order, checkPrice) {
     rereadAll();
   }
   draw();
-  // After the drawing.
+  // `draw` renders in a microtask, so this one runs when the errors are on the page.
   queueMicrotask(() => {
     /** @type {HTMLElement | null} */ const error = document.querySelector(".faulty [role=alert]");
     error?.focus({ preventScroll: true });

@@ -42,12 +42,11 @@ const powerOf = ({ power }) =>
   power === "on" ? badge("good", "On") : badge("plain", power === "off" ? "Off" : "Power not checked");
 
 /** @param {Server} server */
-const locationOf = ({ site }) =>
-  read("/v1/locations", LOCATIONS_EVERY_MS).value?.items.find((/** @type {Server} */ location) =>
-    location.site === site
-  )
-    ?.title ??
-    site;
+function locationOf({ site }) {
+  /** @type {{site: string, title: string}[]} */
+  const locations = read("/v1/locations", LOCATIONS_EVERY_MS).value?.items ?? [];
+  return locations.find((location) => location.site === site)?.title ?? site;
+}
 
 function listPage() {
   const order = brand.shop_url && h("a", { class: "button", href: brand.shop_url }, "Order in the client area");
@@ -117,7 +116,7 @@ const failureNotice = () => notice("bad", h("p", null, "That did not work. Try a
 function powerPanel(server, mayUse) {
   const request = mayUse && urlParam("power") ? readRequest(server, urlParam("power")).value : null;
   /** @param {string} name @param {string} action */
-  const unconfirmedButton = (name, action) =>
+  const buttonWithoutDialog = (name, action) =>
     buttonIfAllowed(name, SELF_SERVICE, () => runAction(() => send(server, "power", { action })));
   return panel(
     "Power",
@@ -125,7 +124,7 @@ function powerPanel(server, mayUse) {
       lead: server.power
         ? [`It was ${server.power} at the last check, `, time(server.power_at), "."]
         : "It was not checked yet.",
-      actions: unconfirmedButton("Check", "status"),
+      actions: buttonWithoutDialog("Check", "status"),
     },
     request?.state === "waiting" && progress("Your request waits for its turn."),
     request?.state === "running" && progress("Your request is under way."),
@@ -134,7 +133,7 @@ function powerPanel(server, mayUse) {
     mayUse && h(
       "div",
       { key: "actions", class: "actions" },
-      unconfirmedButton("Power on", "on"),
+      buttonWithoutDialog("Power on", "on"),
       Object.entries(INTERRUPTIONS).map(([action, { verb }]) =>
         buttonIfAllowed(`${verb}…`, SELF_SERVICE, () => powerDialog(server, action))
       ),
@@ -162,6 +161,7 @@ function consolePanel(server) {
     serial.chunks.push(...request.output);
     Object.assign(serial, { offset: request.next_offset, text: serialText(serial.chunks) });
   }
+  // Each new offset is a new path, which has no answer at first. The request counts as running meanwhile.
   const state = request?.state ?? (reading && !reading.failure && "running");
   return panel(
     "Serial console",

@@ -37,7 +37,7 @@ import { badge, emptyState, notice, pageHead, panel, whenLoaded } from "../parts
 
 const LIST = { name: "Firewalls", href: `${base}firewalls` };
 const PURPOSE = "A firewall lets in only the ports that its rules allow. Several servers can share one.";
-const SEARCH_BOX_FROM = 8;
+const SERVERS_FOR_SEARCH_BOX_MIN = 8;
 
 /** @param {Values} firewall */
 const hrefOf = ({ firewall_id }) => `${LIST.href}/${firewall_id}`;
@@ -84,8 +84,8 @@ function firewallPage(id) {
     ];
   }
   const { description, outdated, rules, outbound_rules } = firewall;
-  // Prefetch, so that "Delete…" of an unused firewall goes straight to the confirmation.
   const obstacles = () => readUses(firewall);
+  // Prefetch, so that "Delete…" of an unused firewall goes straight to the confirmation.
   if (isAllowed(SELF_SERVICE)) obstacles();
   const remove = () =>
     deleteWhenUnused(
@@ -139,19 +139,22 @@ const removeButton = (server, firewall, name = "Remove…") =>
 function readUses(firewall) {
   /** @param {string} rule */
   const namesIt = (rule) => namesFirewall(rule, firewall.name);
-  /** @param {Values} other @param {Values[]} rules @param {(firewall: Values) => unknown} edit */
-  const namedBy = (other, rules, edit) =>
+  /** One obstacle if these rules of another firewall refer to this one, and otherwise none.
+   * @param {Values} other @param {Values[]} rules @param {(firewall: Values) => unknown} edit */
+  const obstaclesInRules = (other, rules, edit) =>
     other.firewall_id !== firewall.firewall_id && rules.some(({ rule }) => namesIt(rule))
       ? [{
         text: ["A rule of the firewall ", firewallLink(other), ` refers to firewall:${firewall.name}.`],
         button: actionButton("Edit rules…", SELF_SERVICE, () => edit(other), { subject: titleOf(other) }),
       }]
       : [];
+  /** Without firewalls, `allow` holds the server's own rules. @param {Values} server */
+  const hasOwnRuleNamingIt = (server) => !server.firewalls.length && server.allow.some(namesIt);
   /** @param {Values[]} servers @param {Values[]} firewalls @param {Values[]} reserved */
   const find = (servers, firewalls, reserved) => [
     ...servers.filter((server) => uses(server, firewall))
       .map((server) => serverObstacle(server, "uses it", removeButton(server, firewall, "Remove firewall…"))),
-    ...servers.filter((server) => !server.firewalls.length && server.allow.some(namesIt)).map((server) =>
+    ...servers.filter(hasOwnRuleNamingIt).map((server) =>
       serverObstacle(
         server,
         `has a rule that refers to firewall:${firewall.name}`,
@@ -159,8 +162,8 @@ function readUses(firewall) {
       )
     ),
     ...firewalls.flatMap((other) => [
-      ...namedBy(other, other.rules, firewallRulesDialog),
-      ...namedBy(other, other.outbound_rules, outboundRulesDialog),
+      ...obstaclesInRules(other, other.rules, firewallRulesDialog),
+      ...obstaclesInRules(other, other.outbound_rules, outboundRulesDialog),
     ]),
     ...reserved.filter((ip) => !ip.instance_id && ip.firewalls.includes(firewall.firewall_id))
       .map((ip) => ({ text: `The reserved IP ${ip.address} uses it.`, button: deleteReservedButton(ip) })),
@@ -193,7 +196,8 @@ function membersPanel(firewall, servers) {
 function applyDialog(firewall) {
   /** @type {Values} */ const ticked = {};
   const values = { search: "" };
-  /** Ticking one more server asks only about that one. @type {Map<string, any>} */ const previews = new Map();
+  /** Cached by request, so that ticking one more server fetches only its preview. @type {Map<string, any>} */
+  const previews = new Map();
   /** @param {Values} server */
   const isShown = (server) =>
     ticked[server.instance_id] || `${server.name} ${server.title}`.toLowerCase().includes(values.search.toLowerCase());
@@ -211,7 +215,7 @@ function applyDialog(firewall) {
       const candidates = candidatesFor(firewall);
       return [
         quiet("A server keeps its other firewalls. Rules of its own are replaced. Nothing restarts."),
-        candidates.length >= SEARCH_BOX_FROM && field("Find a server", values, "search", { type: "search" }),
+        candidates.length >= SERVERS_FOR_SEARCH_BOX_MIN && field("Find a server", values, "search", { type: "search" }),
         h("div", { class: "tick-list" }, candidates.filter(isShown).map(option)),
       ];
     },
@@ -237,7 +241,7 @@ function applyDialog(firewall) {
       }
       return changes;
     },
-    // After a failure, the servers that are done have left the list.
+    // If this fails halfway, the changed servers are no longer candidates, so a retry sends only the rest.
     async submit(requests, key) {
       for (const { server, firewalls } of requests) {
         await changeInstance(server, { firewalls }, `${key}-${server.instance_id}`);

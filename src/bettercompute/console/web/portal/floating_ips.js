@@ -39,7 +39,7 @@ const STATES = {
 /** @param {Values} floating */
 const pathOf = ({ name }) => `/v1/addresses/${name}`;
 
-/** Of IPv6, it is a whole prefix. @param {Values} floating @returns {string} */
+/** The IPv4 address, or for IPv6 the whole prefix. @param {Values} floating @returns {string} */
 const addressOf = ({ address, prefix }) => address.includes(":") ? prefix : address;
 
 /** The reverse DNS names in a prefix, each with its button. @param {Values[]} records @param {Values} [server] */
@@ -57,7 +57,8 @@ export const reverseNames = (records, server) =>
     )
   );
 
-/** The name of an order's extra IP address means nothing to its customer. @param {Values} floating */
+/** An extra IP address that came with an order (`ordered`) has a generated name, so its address is shown instead.
+ * @param {Values} floating */
 const labelOf = (floating) => floating.ordered ? addressOf(floating) : titleOf(floating);
 
 /** @param {Values} floating */
@@ -72,8 +73,8 @@ export function floatingTable(addresses, { servers, records, isOnServerPage = fa
   const targets = servers.filter(isChangeable);
   /** @param {Values} floating */
   function status(floating) {
-    const [tone, text] = floating.block ? NULL_ROUTED : STATES[floating.state] ?? ["plain", floating.state],
-      server = serverOf(floating);
+    const [tone, text] = floating.block ? NULL_ROUTED : STATES[floating.state] ?? ["plain", floating.state];
+    const server = serverOf(floating);
     return [
       h("div", { class: "reverse-name" }, badge(tone, text), server && !isOnServerPage && serverCell(server)),
       floating.nat && server && h("div", { class: "quiet" }, "One-to-one NAT: nothing to set up"),
@@ -93,9 +94,10 @@ export function floatingTable(addresses, { servers, records, isOnServerPage = fa
     );
   }
   return table(addresses, "address_id", {
-    "IP address": (
-      floating,
-    ) => [inlineCopy(addressOf(floating)), h("div", { class: "quiet anywhere" }, titleOf(floating))],
+    "IP address": (floating) => [
+      inlineCopy(addressOf(floating)),
+      h("div", { class: "quiet anywhere" }, titleOf(floating)),
+    ],
     Status: status,
     "Reverse DNS": (floating) =>
       reverseNames(records.filter(({ prefix }) => prefix === floating.prefix), serverOf(floating)),
@@ -141,22 +143,22 @@ export function orderFloatingDialog() {
 /** Give one of the floating IPs to one of the servers. @param {Values[]} addresses @param {Values[]} servers */
 export function assignDialog(addresses, servers) {
   const first = addresses.find(({ instance_id }) => !instance_id) ?? addresses[0];
-  // Suggest a waiting IP's own server, to force the assignment, and otherwise another server.
-  const suggested = servers.find((candidate) =>
-    (candidate.instance_id === first.instance_id) === (first.state === "waiting")
-  );
+  // While an IP address waits for its previous server to release it, suggest its new server, so that the customer can
+  // force that assignment. Otherwise suggest a server that does not have it.
+  const suggested = first.state === "waiting"
+    ? servers.find(({ instance_id }) => instance_id === first.instance_id)
+    : servers.find(({ instance_id }) => instance_id !== first.instance_id);
   const values = { name: first.name, instance: (suggested ?? servers[0]).instance_id, force: false };
   const floating = () => addresses.find(({ name }) => name === values.name) ?? first;
   const server = () => servers.find(({ instance_id }) => instance_id === values.instance) ?? servers[0];
-  // Each IP address keeps its own setting.
-  const nat = Object.fromEntries(addresses.map((ip) => [ip.name, ip.nat]));
+  const natByName = Object.fromEntries(addresses.map((ip) => [ip.name, ip.nat]));
   function effects() {
     const { instance_id, instance_name, address } = floating(), { inbound, allow } = server();
     const leavesAnother = instance_id && instance_id !== values.instance;
+    const isGuardedOnlyByNat = !inbound.public && !allow.length;
     return [
       leavesAnother && h("p", null, `${instance_name} stops answering at ${address}.`),
-      // NAT has kept this server closed so far.
-      !inbound.public && !allow.length
+      isGuardedOnlyByNat
         ? notice("warn", `${titleOf(server())} has no firewall, so all its ports will be open at ${address}.`)
         : h("div", { class: "open-now" }, h("span", null, "Open on this server"), openPorts(inbound)),
     ];
@@ -167,11 +169,12 @@ export function assignDialog(addresses, servers) {
       choice("Floating IP", values, "name", addresses.map((ip) => ({ value: ip.name, text: optionText(ip) }))),
       choice("Server", values, "instance", servers.map((vm) => ({ value: vm.instance_id, text: titleOf(vm) }))),
       h("div", { class: "part" }, effects()),
-      !floating().address.includes(":") && checkbox("No setup inside the server (one-to-one NAT)", nat, values.name),
+      !floating().address.includes(":") &&
+      checkbox("No setup inside the server (one-to-one NAT)", natByName, values.name),
       h(
         "p",
         null,
-        nat[values.name]
+        natByName[values.name]
           ? "Nothing restarts. The server's outgoing connections then come from this IP address too."
           : "Nothing restarts. You then configure the IP address inside the server. The next step shows how.",
       ),
@@ -182,7 +185,8 @@ export function assignDialog(addresses, servers) {
       ),
     ],
     async submit(key) {
-      const target = server(), body = { instance: target.instance_id, force: values.force, nat: nat[values.name] };
+      const target = server();
+      const body = { instance: target.instance_id, force: values.force, nat: natByName[values.name] };
       const assigned = await callApi(`${pathOf(floating())}/assign`, { method: "POST", body, key });
       if (!assigned.nat) floatingSetupDialog(target, assigned);
     },

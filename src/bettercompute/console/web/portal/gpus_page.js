@@ -17,7 +17,7 @@ import { sentence } from "./sentence.js";
 /** @typedef {import("./booking_dialogs.js").Booking} Booking */
 
 const LIST = `${base}gpus`;
-const EVERY_MS = 2_000, SLOWLY_MS = 30_000;
+const EVERY_MS = 2_000, RARELY_MS = 30_000;
 /** @type {Record<string, [import("../parts.js").Tone, string]>} */
 const STATES = {
   booked: ["plain", "Upcoming"],
@@ -38,16 +38,15 @@ function stateOf({ state, reason, at_risk }) {
   return reason === "cancelled" ? badge("plain", "Cancelled") : badge(...STATES[state]);
 }
 
-/** A cancelled booking has no time left but the one that was booked. @param {Booking} booking */
+/** A cancelled booking ends where it starts, so its booked period is shown instead. @param {Booking} booking */
 const timeOf = ({ starts_at, ends_at, booked_from, booked_until }) =>
   starts_at === ends_at ? during(booked_from, booked_until) : during(starts_at, ends_at);
 
 /** @param {Booking} booking */
 function locationOf({ sites }) {
   /** @type {import("./booking_dialogs.js").Site[]} */ const all = hasSelfService() && readSites().value?.items || [];
-  return sites.map((/** @type {string} */ site) => all.find((location) => location.site === site)?.title ?? site).join(
-    ", ",
-  );
+  const titleOf = (/** @type {string} */ site) => all.find((location) => location.site === site)?.title ?? site;
+  return sites.map(titleOf).join(", ");
 }
 
 function listPage() {
@@ -104,16 +103,17 @@ function bookingPage(id) {
   return [
     pageHead(gpusOf(booking), { back, beside: stateOf(booking), lead: `${timeOf(booking)} (${timeZone()})`, actions }),
     notices(booking),
-    columns(usePanel(booking), panel("Details", {}, details(booking))),
+    columns(howToUsePanel(booking), panel("Details", {}, details(booking))),
   ];
 }
 
-/** Its part on each machine. @param {Booking} booking @returns {Booking[]} */
-const partsOf = ({ allocations }) => allocations.filter((/** @type {Booking} */ part) => !part.replaced_by);
+/** One for each machine of the booking. @param {Booking} booking @returns {Record<string, any>[]} */
+const currentAllocations = ({ allocations }) =>
+  allocations.filter((/** @type {any} */ allocation) => !allocation.replaced_by);
 
 /** @param {Booking} booking */
 function notices(booking) {
-  const faulty = partsOf(booking).flatMap((part) => part.faulty_device_ids).length;
+  const faulty = currentAllocations(booking).flatMap((allocation) => allocation.faulty_device_ids).length;
   const trouble = faulty
     ? `${countWithVerb(faulty, "GPU")} faulty.`
     : booking.at_risk && "Some of these GPUs may be unavailable.";
@@ -139,9 +139,9 @@ function notices(booking) {
 function details(booking) {
   const { booking_id, gpus, vcpus, memory_bytes, booked_from, booked_until, booked_seconds, delivered_seconds } =
     booking;
-  const quote = hasSelfService() && read(`/v1/bookings/${booking_id}/quote`, SLOWLY_MS).value;
-  const hours = (/** @type {number} */ seconds) => number(Math.round(seconds / 36) / 100);
-  const machines = partsOf(booking).length, soFar = isLive(booking) ? " so far" : "";
+  const quote = hasSelfService() && read(`/v1/bookings/${booking_id}/quote`, RARELY_MS).value;
+  const hours = (/** @type {number} */ seconds) => number(Math.round(seconds / 36) / 100); // to two decimals
+  const machines = currentAllocations(booking).length, soFar = isLive(booking) ? " so far" : "";
   return facts({
     Location: locationOf(booking),
     Machines: machines > 1
@@ -157,15 +157,15 @@ function details(booking) {
 }
 
 /** @param {Booking} booking */
-function usePanel(booking) {
-  const { booking_id, binding } = booking, parts = partsOf(booking);
-  const servers = readAllPages("/v1/instances", SLOWLY_MS).value?.filter((server) => server.booking_id === booking_id);
-  const cluster = parts.length > 1 && read(`/v1/bookings/${booking_id}/cluster`).value;
+function howToUsePanel(booking) {
+  const { booking_id, binding } = booking, allocations = currentAllocations(booking);
+  const servers = readAllPages("/v1/instances", RARELY_MS).value?.filter((server) => server.booking_id === booking_id);
+  const cluster = allocations.length > 1 && read(`/v1/bookings/${booking_id}/cluster`).value;
   const hasFailed = cluster?.state === "failed";
-  // A server needs whole GPUs, which have PCI addresses where MIG parts have UUIDs.
+  // A whole GPU's id is a PCI address, which has colons. A MIG slice has a UUID, and cannot be given to a server.
   const takesServer = binding !== "kubernetes" &&
-    parts.flatMap((part) => part.device_ids).every((id) => id.includes(":"));
-  const hasSpace = isLive(booking) && takesServer && servers && servers.length < parts.length;
+    allocations.flatMap(({ device_ids }) => device_ids).every((id) => id.includes(":"));
+  const fitsAnotherServer = isLive(booking) && takesServer && servers && servers.length < allocations.length;
   const create = h(
     "a",
     { class: "button main", href: withQuery(`${base}create`, { booking: booking_id }) },
@@ -183,11 +183,12 @@ function usePanel(booking) {
         h("a", { class: "link", href: `${base}servers/${instance_id}` }, title || name),
       Status: stateBadges,
     }),
-    hasSpace && isAllowed(SELF_SERVICE) && h("div", { class: "actions" }, create),
+    fitsAnotherServer && isAllowed(SELF_SERVICE) && h("div", { class: "actions" }, create),
   );
 }
 
-/** A booking gives nobody a login to its machines. @param {Booking} booking @param {boolean} takesServer */
+/** How the customer reaches the GPUs, as paragraphs. A booking itself includes no login to its machines.
+ * @param {Booking} booking @param {boolean} takesServer */
 function instructions(booking, takesServer) {
   if (!isLive(booking)) {
     return [
@@ -198,7 +199,8 @@ function instructions(booking, takesServer) {
   if (!takesServer || !hasSelfService()) {
     return [["We set these GPUs up for you. ", supportLink("Contact support"), " for access."]];
   }
-  const where = partsOf(booking).length > 1 ? "a server for each machine of this booking" : "a server in this booking";
+  const hasSeveralMachines = currentAllocations(booking).length > 1;
+  const where = hasSeveralMachines ? "a server for each machine of this booking" : "a server in this booking";
   const start = booking.state === "booked" ? ` ${when(Date.parse(booking.starts_at))}` : "";
   return [
     `Create ${where}, from a system that has the GPU's driver. It gets the GPUs${start}, and you log in by SSH.`,

@@ -39,7 +39,7 @@ import {
 
 /** @typedef {Record<string, any>} Values */
 
-const NAMES_EVERY_MS = 30_000;
+const REVERSE_DNS_EVERY_MS = 30_000;
 
 const PRIVATE = {
   name: "Private networks",
@@ -72,7 +72,7 @@ const FLOATING = {
   /** @param {Values[]} addresses @param {Values[]} servers */
   view: (addresses, servers) =>
     whenLoaded(
-      readAllPages("/v1/reverse-dns", NAMES_EVERY_MS),
+      readAllPages("/v1/reverse-dns", REVERSE_DNS_EVERY_MS),
       (records) => panel("", {}, floatingTable(addresses, { servers, records })),
     ),
 };
@@ -86,11 +86,15 @@ export function networksPage(part) {
   /** Only the API creates routers and reserved IPs, so their tabs are for those who have some.
    * @param {{name: string}} current @param {any} [actions] */
   function head(current, actions) {
-    const rare = [{ tab: ROUTERS, ...routers }, { tab: RESERVED, ...reserved }]
-      .filter(({ tab, value }) => tab === current || value?.length).map(({ tab }) => tab);
+    const tabs = [
+      PRIVATE,
+      FLOATING,
+      ...current === ROUTERS || routers.value?.length ? [ROUTERS] : [],
+      ...current === RESERVED || reserved.value?.length ? [RESERVED] : [],
+    ];
     return [
       pageHead("Networks", { actions }),
-      tabBar([PRIVATE, FLOATING, ...rare].map(({ name, href }) => ({ name, href, isCurrent: name === current.name }))),
+      tabBar(tabs.map(({ name, href }) => ({ name, href, isCurrent: name === current.name }))),
     ];
   }
   if (part === "routers") return [head(ROUTERS), whenLoaded(routers, routersPanel)];
@@ -99,12 +103,14 @@ export function networksPage(part) {
   const all = readAllPages(tab.path), servers = readServers();
   // The extra IP addresses of an order are listed on their server's page.
   const reading = { ...all, value: all.value?.filter(({ ordered }) => !ordered) };
-  const orderButton = !hasZeroQuota(tab.quota) && tab.orderButton(), hint = notIncludedHint(tab.quota, tab.things);
+  const hasItems = Boolean(reading.value?.length);
+  const orderButton = !hasZeroQuota(tab.quota) && tab.orderButton();
+  const hint = notIncludedHint(tab.quota, tab.things);
   const empty = () => panel("", {}, emptyState("network", tab.none, tab.purpose, hint || orderButton));
   return [
-    head(tab, Boolean(reading.value?.length) && orderButton),
-    whenLoaded(reading, (items) => items.length ? whenLoaded(servers, (all) => tab.view(items, all)) : empty()),
-    Boolean(reading.value?.length) && hint,
+    head(tab, hasItems && orderButton),
+    whenLoaded(reading, (items) => items.length ? whenLoaded(servers, (loaded) => tab.view(items, loaded)) : empty()),
+    hasItems && hint,
   ];
 }
 
@@ -133,8 +139,8 @@ function reservedPanel(reserved) {
         return server ? serverCell(server) : "A server that is being deleted";
       },
       release(reservation) {
-        const server = serverOf(reservation),
-          network = networks.find(({ network_id }) => network_id === reservation.network_id);
+        const server = serverOf(reservation);
+        const network = networks.find(({ network_id }) => network_id === reservation.network_id);
         return server && network && disconnectButton(server, network);
       },
     });
@@ -153,8 +159,8 @@ function reservedPanel(reserved) {
 function networkPanel(network, { servers, ...all }) {
   const members = servers.filter((server) => nicIn(server, network)), subject = titleOf(network);
   const others = servers.filter((server) => !nicIn(server, network) && isChangeable(server));
-  const [routers, reserved] = [all.routers, all.reserved]
-    .map((list) => list.filter(({ network_id }) => network_id === network.network_id));
+  const isInNetwork = (/** @type {Values} */ item) => item.network_id === network.network_id;
+  const routers = all.routers.filter(isInNetwork), reserved = all.reserved.filter(isInNetwork);
   const isEmpty = !network.addresses_used && !routers.length && !reserved.length;
   const remove = () =>
     deleteWhenUnused(
@@ -180,7 +186,7 @@ function networkPanel(network, { servers, ...all }) {
     })
     : quiet("No server is connected yet.");
   const lead = network.range ? `${network.range} · ${counted(members.length, "server")}` : "No IP range yet";
-  // Titles need not be unique.
+  // A panel's key is its title, which two networks may share. The wrapper has a unique one.
   return h(
     "div",
     { key: network.network_id },

@@ -20,22 +20,23 @@ export function firstValues(offer) {
   const newest = servers.toSorted((a, b) => Date.parse(a.created_at) - Date.parse(b.created_at)).at(-1);
   const systems = familiesOf(images.filter((image) => kindOf(image) === "system"))
     .flatMap(({ versions }) => versions.map(({ image }) => image));
-  // No licence is chosen for the customer while there is a system without one.
+  // A licence may cost money, so such a system is preselected only if there is no other.
   const withoutLicence = systems.filter(({ licences }) => !licences.length);
   const wanted = urlParam("backup") || urlParam("image");
   const image = wanted
     ? images.find(({ name }) => name === wanted)
     : withoutLicence.find(({ name }) => name === newest?.system_image) ?? withoutLicence[0] ?? systems[0];
   const available = locations.filter((location) => !isSoldOut(location));
-  const selling = available.filter(({ plans }) => plans.includes(urlParam("plan")));
-  const candidates = selling.length ? selling : available;
+  const withWantedPlan = available.filter(({ plans }) => plans.includes(urlParam("plan")));
+  const candidates = withWantedPlan.length ? withWantedPlan : available;
+  const location = candidates.find(({ site }) => site === newest?.site) ?? candidates[0] ?? locations[0];
   /** Those of `names` that are still among `items`. @param {Values[]} items @param {string[]} [names] */
   const stillExisting = (items, names = []) => names.filter((name) => items.some((item) => item.name === name));
   const keys = stillExisting(offer.keys, newest?.ssh_key_names);
   /** @type {Values} */
   const values = {
     booking_id: urlParam("booking"),
-    site: (candidates.find(({ site }) => site === newest?.site) ?? candidates[0] ?? locations[0])?.site ?? "",
+    site: location?.site ?? "",
     kind: image ? kindOf(image) : images.map(kindOf).find((kind) => !systems.length || kind === "system"),
     image: image?.name ?? wanted,
     plan: urlParam("plan") || (offer.plans.find(({ name, gpus }) => name === newest?.plan && !gpus)?.name ?? ""),
@@ -62,11 +63,12 @@ export function fitPlan(offer, values) {
   values.plan = fitting.find(({ gpus }) => !gpus)?.name ?? values.plan;
 }
 
-/** What the fields stand for. Whatever the chosen system or plan hides does not count.
+/** Resolve the form's fields into the chosen location, plan, image and so on. A field that these hide is ignored.
  * @param {Offer} offer @param {Values} values */
 export function orderOf(offer, values) {
   // A booking decides the location, and brings the GPUs.
   const location = values.booking_id ? undefined : offer.locations.find(({ site }) => site === values.site);
+  // The chosen plan stays listed where it is not sold, so that its tile can say why it cannot be ordered.
   const plans = offer.plans.filter(({ name, gpus }) =>
     values.booking_id ? !gpus : name === values.plan || (location?.plans.includes(name) ?? true)
   );
@@ -75,7 +77,8 @@ export function orderOf(offer, values) {
   const isIso = image?.format === "iso", isWindows = image?.os === "windows";
   const hasCloudInit = !isIso && (image?.cloud_init ?? true);
   const logins = hasCloudInit ? loginsOf({ isWindows, isBackup: Boolean(image?.backup_of) }) : [];
-  const drivers = isWindows && offer.images.find(({ name, format }) => format === "iso" && name.includes("virtio"));
+  const driversIso = isWindows &&
+    offer.images.find(({ name, format }) => format === "iso" && name.includes("virtio"));
   const suggested = freeName(offer, image), title = values.title?.trim() || suggested;
   return {
     offer,
@@ -89,7 +92,7 @@ export function orderOf(offer, values) {
     hasCloudInit,
     logins,
     /** @type {string | undefined} */ login: logins.includes(values.login) ? values.login : logins[0],
-    /** @type {string} */ secondIso: isIso ? values.second_iso ?? (drivers ? drivers.name : "") : "",
+    /** @type {string} */ secondIso: isIso ? values.second_iso ?? (driversIso ? driversIso.name : "") : "",
     loginPort: isWindows ? "tcp/3389" : "tcp/22",
     hasBackups: Boolean(values.backups && plan?.optional_backup_plan),
     suggested,
@@ -105,12 +108,13 @@ const loginsOf = ({ isWindows, isBackup }) => [
   ...isWindows && !isBackup ? ["later"] : [],
 ];
 
-/** @param {string} title */
+/** Drop the accents, and turn what a host name cannot hold into hyphens: "Café #1" gives "cafe-1".
+ * @param {string} title */
 const hostNameOf = (title) =>
   title.normalize("NFKD").replace(/\p{M}/gu, "").toLowerCase().replace(/-*[^a-z0-9-][^a-z0-9]*/g, "-")
     .slice(0, NAME_CHARS_MAX).replace(/^-+|-+$/g, "");
 
-/** Such as `debian-2`. @param {Offer} offer @param {Values} [image] */
+/** A name that no server has yet, such as `debian-2`. @param {Offer} offer @param {Values} [image] */
 function freeName({ servers }, image) {
   const source = image?.backup_of ? image.backup_of_name : /^\p{L}+/u.exec(image?.title || image?.name || "")?.[0];
   const stem = (hostNameOf((source ?? "").slice(0, 50)) || "server") + (image?.backup_of ? "-copy" : "");
@@ -121,11 +125,11 @@ function freeName({ servers }, image) {
 }
 
 /** @param {Values} row of the volumes */
-const isSize = ({ gib }) => /^[1-9]\d{0,5}$/.test(gib.trim());
+const hasValidSize = ({ gib }) => /^[1-9]\d{0,5}$/.test(gib.trim());
 
 /** What the price depends on. Null: the form does not say yet. @param {Order} order */
 export function pricedPart({ values, plan, image, isIso, secondIso, hasBackups, loginPort }) {
-  if (!plan || !image || !values.volumes.every(isSize)) return null;
+  if (!plan || !image || !values.volumes.every(hasValidSize)) return null;
   return {
     plan: plan.name,
     ...isIso ? { isos: [image.name, secondIso].filter(Boolean) } : { image: image.name },
@@ -164,8 +168,9 @@ export function requestOf(order) {
  * @param {Order} order @returns {Map<Section, string>} */
 export function problemsOf(order) {
   const { offer, values, plan, image, login } = order;
-  const whyNoPlan = plan && whyNotOrderable(offer, plan, order), keys = labelsOf(values).map(([key]) => key);
-  const characters = [...values.password].length;
+  const whyNoPlan = plan && whyNotOrderable(offer, plan, order);
+  const labelKeys = labelsOf(values).map(([key]) => key);
+  const passwordLength = [...values.password].length;
   /** @type {[Section, any, string][]} */
   const checks = [
     ["location", !order.location && !values.booking_id, "Choose a location."],
@@ -175,15 +180,15 @@ export function problemsOf(order) {
     ["plan", whyNoPlan, `${whyNoPlan}. Choose another plan.`],
     ["login", login === "keys" && !values.keys.length, "Choose an SSH key or set a password, or you cannot log in."],
     ["login", login === "keys" && values.keys.length > KEYS_MAX, `Choose at most ${KEYS_MAX} SSH keys.`],
-    ["login", login === "password" && characters < 8, "Enter a password of at least 8 characters."],
-    ["volumes", !values.volumes.every(isSize), "Give each disk a size in whole GiB, such as 100."],
+    ["login", login === "password" && passwordLength < 8, "Enter a password of at least 8 characters."],
+    ["volumes", !values.volumes.every(hasValidSize), "Give each disk a size in whole GiB, such as 100."],
     [
       "cloud-init",
       order.isWindows && login === "password" && values.user_data.trim(),
       "Windows takes either a first password or user data. Remove this text, or choose to set the password later.",
     ],
-    ["name", keys.includes(""), "Give each label a key."],
-    ["name", new Set(keys).size < keys.length, "Two labels have the same key. Remove one."],
+    ["name", labelKeys.includes(""), "Give each label a key."],
+    ["name", new Set(labelKeys).size < labelKeys.length, "Two labels have the same key. Remove one."],
   ];
   /** @type {Map<Section, string>} */ const problems = new Map();
   for (const [section, isWrong, text] of checks) if (isWrong && !problems.has(section)) problems.set(section, text);

@@ -70,11 +70,17 @@ function systemSection(order) {
     fitPlan(offer, values);
     draw();
   }
-  /** A backup has somebody's data, and the others may have a licence, so only a plain system is preselected.
+  /** Preselect only a system without a licence. The customer must pick a backup or any other image deliberately.
    * @param {string} kind */
   function chooseKind(kind) {
     const [first] = familiesOf(offer.images.filter((other) => kindOf(other) === "system" && !other.licences.length));
     choose(kind === "system" && first ? first.versions[0].image.name : "");
+  }
+  function imageChoice() {
+    if (values.kind === "backup") return backupChoice(images, image, choose);
+    if (values.kind === "system") return familyTiles(order, images, choose);
+    const imageTiles = images.map((other) => imageTile(offer, other));
+    return images.length > 0 && tiles("System", values, "image", imageTiles, choose);
   }
   const options = kinds.map(([value, name]) => ({ value, name }));
   return {
@@ -82,17 +88,7 @@ function systemSection(order) {
     content: [
       kinds.length > 1 && h("div", { class: "segments" }, tiles("Start from", values, "kind", options, chooseKind)),
       !kinds.length && quiet("No operating system is offered at the moment. Try again later."),
-      h(
-        "div",
-        { class: "part" },
-        values.kind === "backup"
-          ? backupChoice(images, image, choose)
-          : values.kind === "system"
-          ? familyTiles(order, images, choose)
-          : images.length > 0 &&
-            tiles("System", values, "image", images.map((other) => imageTile(offer, other)), choose),
-        order.isIso && installerFields(order),
-      ),
+      h("div", { class: "part" }, imageChoice(), order.isIso && installerFields(order)),
       h(
         "details",
         { open: order.isWindows },
@@ -216,11 +212,10 @@ function planSection(order) {
 
 /** The plans that the chosen location lacks. @param {Order} order */
 function plansElsewhere({ offer, plans }) {
-  const sentences = offer.locations.flatMap(({ title, plans: sold }) => {
-    const names = offer.plans.filter((other) => !plans.includes(other) && sold.includes(other.name)).map((
-      { name, title },
-    ) => title || name);
-    return names.length ? `${title} also offers ${listed(names)}.` : [];
+  const notHere = offer.plans.filter((plan) => !plans.includes(plan));
+  const sentences = offer.locations.flatMap((location) => {
+    const names = notHere.filter(({ name }) => location.plans.includes(name)).map(({ name, title }) => title || name);
+    return names.length ? `${location.title} also offers ${listed(names)}.` : [];
   });
   return sentences.length > 0 && quiet(sentences.join(" "));
 }
@@ -316,13 +311,13 @@ function loginSection(order) {
   };
 }
 
-/** @param {Order} order */
+/** Whether the chosen firewalls close the port of SSH or Remote Desktop to everybody. @param {Order} order */
 export function isLockedOut({ offer, values, plan, loginPort }) {
   const chosen = offer.firewalls.filter(({ name }) => values.firewalls.includes(name));
-  return chosen.length > 0 && !(plan?.nat && values.forwards) &&
-    !chosen.some(({ inbound }) =>
-      inbound.open.some((/** @type {string} */ rule) => covers(rule.split("@")[0], loginPort))
-    );
+  const isForwarded = plan?.nat && values.forwards;
+  // A rule is `PORTS@SOURCE`, and any source will do.
+  const opensLoginPort = (/** @type {string} */ rule) => covers(rule.split("@")[0], loginPort);
+  return chosen.length > 0 && !isForwarded && !chosen.some(({ inbound }) => inbound.open.some(opensLoginPort));
 }
 
 /** @param {Order} order */
@@ -420,7 +415,8 @@ let justAddedRow;
 /** @param {string} text @param {Values[]} rows @param {Values} row */
 function addButton(text, rows, row) {
   function onclick() {
-    rows.push(justAddedRow = row);
+    justAddedRow = row;
+    rows.push(row);
     draw();
     queueMicrotask(() => justAddedRow = undefined);
   }

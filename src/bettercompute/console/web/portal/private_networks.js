@@ -123,8 +123,11 @@ export function joinDialog(servers, networks) {
       restartNotice(server()),
     ],
     async submit(key) {
-      const join = [[values.network, values.address.trim()].filter(Boolean).join("=")], joined = network();
-      privateSetupDialog(await changeInstance(server(), { join, restart: needsRestart(server()) }, key), joined);
+      // The API takes `NETWORK` or `NETWORK=ADDRESS`.
+      const nic = [values.network, values.address.trim()].filter(Boolean).join("=");
+      const chosenNetwork = network();
+      const changedServer = await changeInstance(server(), { join: [nic], restart: needsRestart(server()) }, key);
+      privateSetupDialog(changedServer, chosenNetwork);
     },
   });
 }

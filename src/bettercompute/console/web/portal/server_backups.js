@@ -75,27 +75,28 @@ export function backupsTab(server) {
 /** `server.backups`: the customer has bought them as an option. A `backup_plan` without that is included.
  * @param {Server} server */
 function automaticBackupsPanel(server) {
-  const { backups: isBought, backup_plan, backup_due_at } = server,
-    why = whyUnchangeable(server, RIGHT_TO_CHANGE_PRICE);
-  const buysHere = hasSelfService() && !server.shop_billed;
-  const plan = buysHere && readPlans().value?.find(({ name }) => name === server.plan);
+  const { backups: isBought, backup_plan, backup_due_at } = server;
+  const why = whyUnchangeable(server, RIGHT_TO_CHANGE_PRICE);
+  const buysInPortal = hasSelfService() && !server.shop_billed;
+  // `plan` is the server's price plan, while `backup_plan` is a schedule of backups.
+  const plan = buysInPortal && readPlans().value?.find(({ name }) => name === server.plan);
   if (!isBought && !backup_plan && !plan?.optional_backup_plan) {
     const lead = ["Backups are disabled. To enable them, ", whereToTurn(), "."];
-    return !buysHere && panel("Automatic backups", { lead });
+    return !buysInPortal && panel("Automatic backups", { lead });
   }
   const fee = plan?.backups_monthly ? `${money(plan.backups_monthly, plan.currency)} a month` : "no monthly fee";
   const due_ms = Date.parse(backup_due_at);
   const next = due_ms ? ` The next one is due ${due_ms > Date.now() ? when(due_ms) : "now"}.` : "";
-  const terms = `Daily backups for ${fee}, plus their storage.`;
+  if (isBought) {
+    return panel("Automatic backups", {
+      lead: `Enabled${plan ? `, for ${fee}` : ""}.${next}`,
+      actions: buttonUnless("Turn off…", why, () => offDialog(server)),
+    });
+  }
   return panel("Automatic backups", {
-    lead: isBought
-      ? `Enabled${plan ? `, for ${fee}` : ""}.${next}`
-      : backup_plan
-      ? `Included.${next}`
-      : `Disabled. ${terms}`,
-    actions: isBought
-      ? buttonUnless("Turn off…", why, () => offDialog(server))
-      : plan?.optional_backup_plan && buttonUnless(backup_plan ? "Upgrade…" : "Turn on…", why, () => onDialog(server)),
+    lead: backup_plan ? `Included.${next}` : `Disabled. Daily backups for ${fee}, plus their storage.`,
+    actions: plan?.optional_backup_plan &&
+      buttonUnless(backup_plan ? "Upgrade…" : "Turn on…", why, () => onDialog(server)),
   });
 }
 
@@ -155,7 +156,8 @@ const backupsTable = (server, backups) =>
 
 /** @param {Server} server */
 function backupDialog(server) {
-  const values = { title: "", keep: "" }, quoted = () => readQuote(quotePath(`${instancePath(server)}/quote`));
+  const values = { title: "", keep: "" };
+  const quoted = () => readQuote(quotePath(`${instancePath(server)}/quote`));
   function charge() {
     if (server.included_backups) return null;
     const { quote, failure } = quoted();
@@ -199,10 +201,10 @@ function restoreDialog(server, backup) {
   const values = { volumes: false, erase_first: false };
   rebuildDialog(server, {
     verb: "Restore",
-    loss: () =>
-      `What was written to its disk${values.volumes ? " and volumes" : ""} since ${
-        dayAndTime(backup.created_at)
-      } is lost.`,
+    loss() {
+      const disks = values.volumes ? "disk and volumes" : "disk";
+      return `What was written to its ${disks} since ${dayAndTime(backup.created_at)} is lost.`;
+    },
     content: () => [
       backup.volumes.length > 0 && checkbox("Restore its volumes too", values, "volumes"),
       backup.backup && fold(

@@ -30,20 +30,20 @@ export function protectionSetting(server) {
   );
 }
 
+/** The provider sets `protected`, and the customer `delete_protection`. @param {Server} server */
+function whyProtected(server) {
+  if (server.protected) return wording.protection;
+  return server.delete_protection ? "To delete this server, first turn off its delete protection." : "";
+}
+
 /** @param {Server} server */
 export function deleteTab(server) {
-  // The provider sets `protected`, and the customer `delete_protection`.
-  const why = whyUnchangeable(server, { ...RIGHT_TO_CHANGE_PRICE, ...RIGHT_TO_DELETE }) ||
-    server.protected && wording.protection ||
-    server.delete_protection && "To delete this server, first turn off its delete protection." || "";
+  const why = whyUnchangeable(server, { ...RIGHT_TO_CHANGE_PRICE, ...RIGHT_TO_DELETE }) || whyProtected(server);
+  const billing = server.shop_billed ? "Cancelling its order deletes it" : "Billing for it ends";
   return [
     panel(
       "Delete this server",
-      {
-        lead: `${
-          server.shop_billed ? "Cancelling its order deletes it" : "Billing for it ends"
-        }. This cannot be undone.`,
-      },
+      { lead: `${billing}. This cannot be undone.` },
       consequences(server),
       unavailableNotice(why, "To cancel this server"),
       h("div", { class: "actions" }, buttonUnless("Delete server…", why, () => deleteDialog(server), "danger")),
@@ -53,10 +53,11 @@ export function deleteTab(server) {
 }
 
 /** @param {Server} server */
-function consequences({ volumes: all, boot_volume, snapshots, floating_addresses, shop_billed }) {
-  const volumes = all.filter((/** @type {{delete_with_instance: boolean}} */ volume) => volume.delete_with_instance);
+function consequences({ volumes, boot_volume, snapshots, floating_addresses, shop_billed }) {
+  const extraDisks = volumes.filter((/** @type {any} */ volume) => volume.delete_with_instance);
+  const keepsVolumes = volumes.length > extraDisks.length;
   const keepsRoot = boot_volume && !boot_volume.delete_with_instance;
-  const disks = [!keepsRoot && "disk", volumes.length && counted(volumes.length, "extra disk")]
+  const disks = [!keepsRoot && "disk", extraDisks.length && counted(extraDisks.length, "extra disk")]
     .filter(Boolean).join(" and ");
   const lines = [
     disks
@@ -64,7 +65,7 @@ function consequences({ volumes: all, boot_volume, snapshots, floating_addresses
       : snapshots.length > 0 && "Its snapshots are lost.",
     keepsRoot && "Its boot volume stays under Volumes, keeps its data, and is still billed.",
     floating_addresses.length > 0 ? "Its own IP addresses are released." : "Its IP addresses are released.",
-    all.length > volumes.length && "What you attached under Volumes is detached, keeps its data, and is still billed.",
+    keepsVolumes && "What you attached under Volumes is detached, keeps its data, and is still billed.",
     floating_addresses.length > 0 && !shop_billed && "Its floating IPs stay in your account, and are still billed.",
     shop_billed && "Its backups may be deleted too.",
     !shop_billed && hasSelfService() && [

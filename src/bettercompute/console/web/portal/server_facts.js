@@ -50,7 +50,8 @@ export const readImages = () => readAllPages("/v1/images?kind=all&backups=false"
 
 export const readImagesAndBackups = () => readAllPages("/v1/images?kind=all", RARELY_MS);
 
-/** It may have been removed since a server was made from it. @param {string} name @returns {Image | undefined} */
+/** Undefined while loading, or if the image was removed after a server was created from it.
+ * @param {string} name @returns {Image | undefined} */
 export const imageNamed = (name) => readImages().value?.find((image) => image.name === name);
 
 /** @param {string} name */
@@ -65,11 +66,14 @@ export const buttonUnless = (name, why, onclick, style = "") =>
  * @param {Server} server @param {import("../frame.js").Right & {changesPrice?: boolean}} right */
 export function whyUnchangeable(server, right) {
   if (isGone(server)) return "This server is deleted.";
-  const { evenAtLimit } = right, ignoresSuspension = evenAtLimit && frame.me?.may_delete;
+  // A customer whom only its spending limit has suspended (`may_delete`) keeps the rights that are `evenAtLimit`.
+  const { evenAtLimit } = right;
+  const ignoresSuspension = evenAtLimit && frame.me?.may_delete;
   if ((server.suspended || frame.me?.suspended) && !ignoresSuspension) return "A suspended server cannot be changed.";
   if (server.state === "importing") return "This is available when the import has finished.";
   if (whyForbidden({ ...OPERATOR, evenAtLimit })) return "You are signed in with read-only access.";
-  return whyForbidden(right) || right.changesPrice && server.shop_billed ? NOT_HERE : "";
+  const isPricedByShop = right.changesPrice && server.shop_billed;
+  return whyForbidden(right) || isPricedByShop ? NOT_HERE : "";
 }
 
 /** As `whyUnchangeable`, for a change that needs the server's disks. Some can be made `duringBackup`.

@@ -37,10 +37,11 @@ export function networkingTab(server) {
   if (unread) return whenLoaded(unread, () => null);
   const [records, firewalls, networks, addresses] = readings.map(({ value }) => /** @type {Values[]} */ (value));
   // Only public addresses have reverse DNS, so an IPv4 address without a record is behind NAT.
-  const own = records.filter(({ floating }) => !floating);
+  const ownRecords = records.filter(({ floating }) => !floating);
   const isBehindNat = server.addresses.some((/** @type {string} */ address) =>
-    !isIpv6(address) && !recordsOf(address, own).length
+    !isIpv6(address) && !recordsOf(address, ownRecords).length
   );
+  // `/v1/addresses` lists both the extra IPs that came with an order (`ordered`) and the floating IPs.
   return [
     addressesPanel(server, records, addresses.filter(({ ordered }) => ordered)),
     firewallPanel(server, firewalls, isBehindNat),
@@ -79,13 +80,13 @@ function addressesPanel(server, records, ordered) {
       ? ["Public IPv6", h("div", { class: "quiet" }, ownRecords[0].prefix)]
       : "Private IPv6, behind NAT";
   }
-  /** A block names an IPv4 address or a whole IPv6 prefix. @param {Values} row */
+  /** Whether it is null-routed. A block names an IPv4 address or a whole IPv6 prefix. @param {Values} row */
   const isBlocked = ({ address, ownRecords }) =>
     server.blocks.some((/** @type {Values} */ { prefix }) =>
       prefix.split("/")[0] === address || prefix === ownRecords[0]?.prefix
     );
   /** @param {Values} row */
-  const setup = (row) =>
+  const extraIpButtons = (row) =>
     row.ordered && row.state !== "removing" && rowButtons(
       !row.nat && setupButton(row.address, () => extraSetupDialog(server, row)),
       !server.shop_billed && deleteButton(row),
@@ -98,7 +99,7 @@ function addressesPanel(server, records, ordered) {
       Type: kind,
       ...records.length > 0 &&
         { "Reverse DNS": (/** @type {Values} */ { ownRecords }) => reverseNames(ownRecords, server) },
-      ...extras.length > 0 && { "": setup },
+      ...extras.length > 0 && { "": extraIpButtons },
     }),
     (extras.length > 0 || server.shop_billed) && extrasHint(server),
   );
@@ -128,12 +129,12 @@ function firewallLead({ firewalls, allow, inbound }) {
 function firewallPanel(server, firewalls, isBehindNat) {
   const attached = firewalls.filter(({ firewall_id }) => firewallIds(server).includes(firewall_id));
   const hasFirewalls = server.firewalls.length > 0, hasOwnRules = !hasFirewalls && server.allow.length > 0;
-  const creating = hasOwnRules ? "Turn into a firewall…" : "Create a firewall…";
+  const createLabel = hasOwnRules ? "Turn into a firewall…" : "Create a firewall…";
   const actions = [
     // Without self-service, there are no named firewalls to create, so its own rules are the way to close ports.
     (hasOwnRules || !hasFirewalls && !hasSelfService()) &&
     actionButton("Edit rules…", OPERATOR, () => ownRulesDialog(server), { server }),
-    !hasFirewalls && actionButton(creating, SELF_SERVICE, () => firstFirewallDialog(server, firewalls), { server }),
+    !hasFirewalls && actionButton(createLabel, SELF_SERVICE, () => firstFirewallDialog(server, firewalls), { server }),
     firewalls.length > 0 &&
     actionButton("Choose firewalls…", SELF_SERVICE, () => chooseFirewallsDialog(server), { server }),
     actionButton("Open a port…", SELF_SERVICE, () => openPortDialog(server, firewalls, isBehindNat), {
@@ -261,13 +262,13 @@ function advancedPanel(server) {
 
 /** @param {Values} server */
 function dhcpDialog(server) {
-  const dhcp = !server.dhcp, name = `Turn DHCP ${dhcp ? "on" : "off"}`;
-  const effect = dhcp
+  const turnsOn = !server.dhcp, name = `Turn DHCP ${turnsOn ? "on" : "off"}`;
+  const effect = turnsOn
     ? "The server is offered its IPv4 address by DHCP. Nothing restarts."
     : "A system that gets its IPv4 address by DHCP, such as Windows, loses its network when the lease ends.";
   formDialog(name, {
     button: name,
     content: () => h("p", null, effect),
-    submit: (key) => changeInstance(server, { dhcp }, key),
+    submit: (key) => changeInstance(server, { dhcp: turnsOn }, key),
   });
 }

@@ -32,7 +32,8 @@ const STEPS = {
   cleaning: "The migration is almost done.",
 };
 const RETRIED = "It is retried automatically.";
-/** Why it does not run, by the reason. Only the provider can fix the others. @type {[string[], string][]} */
+/** What the customer reads for a failed server's `reason`. Only the provider can fix the reasons that are not listed.
+ * @type {[string[], string][]} */
 const CAUSES = [
   [["download-failed", "store-unauthorized"], `Its image could not be downloaded. ${RETRIED}`],
   [["image-hash", "image-unreadable", "image-not-standalone"], "Its image is damaged. Reinstall it from another one."],
@@ -85,9 +86,10 @@ function workNotice(server) {
   if (state === "importing") {
     return progress("We are importing this server. Billing begins at its first start.");
   }
-  if (hasOpenWorkflow(server)) return workflow.type === "move" ? migration(workflow) : backup(server);
+  if (hasOpenWorkflow(server)) return workflow.type === "move" ? migrationProgress(workflow) : backupProgress(server);
   if (["failed", "lost"].includes(state) || host_away_since) return null;
   if (server.rebuilding) {
+    // After a restore, `image` names the backup, and `system_image` the system that is in it.
     const isRestore = server.image !== server.system_image;
     return progress(isRestore ? "The backup is being restored." : `${imageTitle(server.image)} is being installed.`);
   }
@@ -103,16 +105,17 @@ function workNotice(server) {
 function startText(server) {
   /** @type {{by: string, type: string, text: string}[]} */
   const items = read(`${instancePath(server)}/activity?limit=10`).value?.items ?? [];
-  const last = items.find(({ by, type }) => by !== "system" && !/^tunnel|label$/.test(type));
-  // An order is several requests if its plan includes backups.
+  // The newest item comes first. Opening a tunnel or changing labels starts no server.
+  const request = items.find(({ by, type }) => by !== "system" && !/^tunnel|label$/.test(type));
+  // If the plan includes backups, other requests follow the creation. The server is new until its state first changes.
   const isNew = items.at(-1)?.type === "instance.create" && items.every(({ type }) => type !== "instance.changed");
-  if (isNew || last?.type === "instance.create") return "The server is being created, and starts in a moment.";
-  if (last?.type === "instance.restart") return "The server is restarting.";
-  return `${last?.type === "instance.set" ? `${sentence(last.text)} ` : ""}The server is starting.`;
+  if (isNew || request?.type === "instance.create") return "The server is being created, and starts in a moment.";
+  if (request?.type === "instance.restart") return "The server is restarting.";
+  return `${request?.type === "instance.set" ? `${sentence(request.text)} ` : ""}The server is starting.`;
 }
 
 /** @param {Record<string, any>} workflow */
-function migration({ live, step, percent }) {
+function migrationProgress({ live, step, percent }) {
   const what = "We are migrating this server to other hardware.";
   if (step === "returning") return progress("The migration was stopped, and the server is returning.");
   if (live) return progress(`${what} It keeps running.`, ["preparing", "copying"].includes(step) ? percent / 100 : 1);
@@ -121,7 +124,7 @@ function migration({ live, step, percent }) {
 }
 
 /** @param {Server} server */
-function backup(server) {
+function backupProgress(server) {
   const { state, started_at, disks, disks_copied } = server.workflow;
   const words = state === "waiting"
     ? "A backup is about to begin."
@@ -176,7 +179,8 @@ function troubleNotice(server) {
   );
 }
 
-/** A reinstall, restore or revert that has failed has left the old disks as they were. @param {Server} server */
+/** Offer to cancel a failed reinstall, restore or revert. The old disks are intact, except after `restore-failed`.
+ * @param {Server} server */
 function keepDiskButton(server) {
   const isReverting = server.snapshots.some((/** @type {any} */ snapshot) => snapshot.state === "reverting");
   const route = isReverting ? "revert" : server.rebuilding && server.reason !== "restore-failed" && "rebuild";

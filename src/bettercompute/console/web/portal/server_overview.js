@@ -74,7 +74,7 @@ const details = (server) =>
 /** Only customers with self-service see allowances and prices. A shop has its own.
  * @param {Server} server */
 function thisMonth(server) {
-  const { instance_id } = server, from = `${new Date().toISOString().slice(0, 7)}-01`;
+  const { instance_id } = server, monthStart = `${new Date().toISOString().slice(0, 7)}-01`;
   const costs = hasSelfService() ? read("/v1/ledger/costs", RARELY_MS) : null;
   const quote = costs && !isGone(server) ? readQuote(`${instancePath(server)}/quote`).quote : null;
   /** @param {any} answer */
@@ -89,17 +89,17 @@ function thisMonth(server) {
     );
   };
   /** @param {any[]} days */
-  const sent = (days) => {
-    const [out, into] = ["sent_bytes", "received_bytes"].map((name) => days.reduce((all, day) => all + day[name], 0));
-    const since = `since ${calendarDay(from)}`;
-    return facts({ Sent: `${traffic(out)} ${since}`, Received: `${traffic(into)} ${since}` });
+  const trafficTotals = (days) => {
+    const total = (/** @type {string} */ field) => traffic(days.reduce((bytes, day) => bytes + day[field], 0));
+    const since = `since ${calendarDay(monthStart)}`;
+    return facts({ Sent: `${total("sent_bytes")} ${since}`, Received: `${total("received_bytes")} ${since}` });
   };
   return panel(
     "This month",
     {},
     costs && !server.shop_billed && whenLoaded(costs, cost),
     quote && whenLoaded(readTraffic(server), (found) => allowance(found, quote)),
-    whenLoaded(readAllPages(withQuery("/v1/usage", { instance_id, from }), RARELY_MS), sent),
+    whenLoaded(readAllPages(withQuery("/v1/usage", { instance_id, from: monthStart }), RARELY_MS), trafficTotals),
     quote && !server.shop_billed && quoteRates(quote),
   );
 }
@@ -107,6 +107,7 @@ function thisMonth(server) {
 /** @param {Record<string, any>} found its allowance @param {import("./charges.js").Quote} quote */
 function allowance({ allowance_bytes, sent_bytes, overage_bytes, shared, resets_on }, quote) {
   const rate = quote.usage.find(({ kind }) => kind === "traffic");
+  // Without an allowance, traffic may still have a price, which `quoteRates` states.
   if (allowance_bytes === null) return rate ? null : quiet("Traffic is unlimited.");
   const included_bytes = rate?.included_bytes ?? 0;
   return [

@@ -64,7 +64,7 @@ export function serverPage(id = "", tab = "", part) {
       : [pageHead("Server", { back: BACK }), whenLoaded(reading, () => null)];
   }
   const tabs = TABS.filter(([, { isShownIfDeleted }]) => isShownIfDeleted || !isGone(server));
-  const [current, { view }] = tabs.find(([path]) => path === tab) ?? tabs[0];
+  const [currentPath, { view }] = tabs.find(([path]) => path === tab) ?? tabs[0];
   return [
     pageHead(nameOf(server), {
       back: BACK,
@@ -73,8 +73,8 @@ export function serverPage(id = "", tab = "", part) {
       actions: powerButtons(server),
     }),
     notices(server),
-    tabBar(tabs.map(([path, { name }]) => ({ name, href: tabUrl(server, path), isCurrent: path === current }))),
-    h("div", { key: `tab ${current}`, class: "tab" }, view(server, part)),
+    tabBar(tabs.map(([path, { name }]) => ({ name, href: tabUrl(server, path), isCurrent: path === currentPath }))),
+    h("div", { key: `tab ${currentPath}`, class: "tab" }, view(server, part)),
   ];
 }
 
@@ -118,7 +118,7 @@ function powerButtons(server) {
     buttonUnless("Start", "", start, "main"),
     canBoot(server) && isOn(server) && buttonUnless("Restart…", "", restart),
     (canBoot(server) || isMigrating(server)) && isMeantToRun && buttonUnless("Shut down…", "", stop),
-    state === "stopping" && buttonUnless("Power off…", "", () => cutDialog(server)),
+    state === "stopping" && buttonUnless("Power off…", "", () => powerOffDialog(server)),
   ];
 }
 
@@ -133,7 +133,7 @@ function shutdownDialog(server, route, button, afterwards) {
 }
 
 /** @param {Server} server */
-const cutDialog = (server) =>
+const powerOffDialog = (server) =>
   actionDialog(server, "stop", {
     title: `Power off ${nameOf(server)}`,
     button: "Power off",

@@ -22,7 +22,9 @@ import { notice, tiles } from "../parts.js";
 /** @typedef {Record<string, any>} Values */
 /** @typedef {import("../firewall_rules.js").Rule} Rule */
 
-const NEW = "new", NAME_STEM_MAX = 48;
+/** Where a new rule can go, besides an existing firewall, which is named by its id. */
+const NEW_FIREWALL = "new", OWN_RULES = "";
+const NAME_STEM_MAX = 48;
 const PROTOCOLS = [{ value: "tcp", text: "TCP" }, { value: "udp", text: "UDP" }];
 
 /** A request replaces whole lists, so it is built from the server as it is now, not as it was when the dialog opened.
@@ -74,17 +76,17 @@ export function firstFirewallDialog(server, firewalls) {
   });
 }
 
-/** It only ever adds a rule, and to a shared firewall only if the customer chooses that. `place` says where the rule
- * goes: a firewall's id, `NEW` for a new firewall, or "" for the server's own rules.
+/** Open a port by adding a rule. `place` says where the rule goes: a firewall's id, `NEW_FIREWALL` or `OWN_RULES`.
+ * A firewall that other servers share is changed only if the customer chooses that.
  * @param {Values} server @param {Values[]} firewalls all of the customer's @param {boolean} isBehindNat its IPv4 */
 export function openPortDialog(server, firewalls, isBehindNat) {
   if (!server.inbound.public) return forwardPortDialog(server);
   const natNote = isBehindNat && quiet("Its own IPv4 address is behind NAT. To be reached there, forward the port.");
   if (server.inbound.open.includes("all")) return allOpenDialog(server, firewalls, natNote);
-  const name = freeName(server, firewalls),
-    places = placesFor(server, firewalls, name),
-    create = firewallCreator(server);
-  const values = { protocol: "tcp", ports: "", sources: "", description: "", place: places[0]?.value ?? "" };
+  const name = freeName(server, firewalls);
+  const places = placesFor(server, firewalls, name);
+  const create = firewallCreator(server);
+  const values = { protocol: "tcp", ports: "", sources: "", description: "", place: places[0]?.value ?? OWN_RULES };
   function body() {
     if (!values.ports.trim()) return null;
     const { allow } = latest(server);
@@ -106,12 +108,13 @@ export function openPortDialog(server, firewalls, isBehindNat) {
     ],
     body,
     preview({ rules, allow, place }) {
-      if (place === NEW) return previewRules(server, allow);
-      return place ? previewFirewall({ firewall_id: place }, { add_rules: rules }) : previewInstance(server, { allow });
+      if (place === NEW_FIREWALL) return previewRules(server, allow);
+      if (place === OWN_RULES) return previewInstance(server, { allow });
+      return previewFirewall({ firewall_id: place }, { add_rules: rules });
     },
     submit({ rules, allow, place }, key) {
-      if (place === NEW) return create({ name, rules }, key);
-      if (!place) return changeInstance(server, { allow }, key);
+      if (place === NEW_FIREWALL) return create({ name, rules }, key);
+      if (place === OWN_RULES) return changeInstance(server, { allow }, key);
       return callApi(firewallPath({ firewall_id: place }), { method: "PATCH", body: { add_rules: rules }, key });
     },
   });
@@ -128,9 +131,9 @@ function placesFor(server, firewalls, newName) {
     name: member_count > 1 ? `All ${member_count} servers` : "Only this server",
     detail: `The rule is added to ${title || name}.`,
   });
-  const own = attached.find(({ member_count }) => member_count === 1);
-  const fresh = { value: NEW, name: "Only this server", detail: `It gets another firewall, ${newName}.` };
-  return [own ? place(own) : fresh, ...attached.filter(({ member_count }) => member_count > 1).map(place)];
+  const unshared = attached.find(({ member_count }) => member_count === 1);
+  const fresh = { value: NEW_FIREWALL, name: "Only this server", detail: `It gets another firewall, ${newName}.` };
+  return [unshared ? place(unshared) : fresh, ...attached.filter(({ member_count }) => member_count > 1).map(place)];
 }
 
 /** @param {Values} values @param {string} placeholder */

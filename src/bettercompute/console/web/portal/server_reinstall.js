@@ -52,7 +52,7 @@ function whyUnfit(server, image) {
 function form(server, images) {
   const systems = images.filter(({ backup_of, format }) => !backup_of && format !== "ramdisk")
     .sort((a, b) => Number(a.format === "iso") - Number(b.format === "iso"));
-  // Its own are in its tab Backups.
+  // The server's own backups are restored in its tab Backups.
   const backups = images.filter(({ backup_of }) => backup_of && backup_of !== server.instance_id);
   const chosen = [...systems, ...backups].find((image) => image.name === values.image && !whyUnfit(server, image));
   /** @param {Image} image */
@@ -68,13 +68,14 @@ function form(server, images) {
     text: titleOf(backup),
     disabled: Boolean(whyUnfit(server, backup)),
   });
-  const other = { value: chosen?.backup_of ? "" : values.image, text: "None" };
+  // The tiles and the list of backups share `values.image`, so "None" takes the value of the chosen tile.
+  const noBackup = { value: chosen?.backup_of ? "" : values.image, text: "None" };
   return [
     systems.length
       ? tiles("Operating system", values, "image", systems.map(tile))
       : quiet("No operating system is available."),
     backups.length > 0 &&
-    fold("Use a backup of another server", choice("Backup", values, "image", [other, ...backups.map(option)])),
+    fold("Use a backup of another server", choice("Backup", values, "image", [noBackup, ...backups.map(option)])),
     chosen && h("div", { key: "system", class: "part" }, systemFields(server, chosen), platformFold(values)),
     h(
       "div",
@@ -95,7 +96,7 @@ const needsLogin = (image) => takesKeys(image) && !image.backup_of && image.os !
 /** @param {Server} server @param {Image} image */
 const usesPassword = (server, image) => needsLogin(image) && loginOf(server) === "password";
 
-/** At first, the way in that the server has now. @param {Server} server */
+/** The chosen way to log in. Until one is chosen, it is the one that the server has now. @param {Server} server */
 const loginOf = (server) => values.login ?? (server.ssh_password && !server.has_ssh_keys ? "password" : "keys");
 
 /** What is missing to log in to the new system, or "". @param {Server} server @param {Image} image */
@@ -112,11 +113,11 @@ function systemFields(server, image) {
   if (image.format === "iso") return installerFields(values, server.owner);
   if (!takesKeys(image)) return quiet("This system has no cloud-init, so it takes no SSH keys or user data.");
   /** @type {{name: string}[]} */ const keys = readKeys().value?.items ?? [];
-  const present = server.ssh_key_names.length ? ` (${server.ssh_key_names.join(", ")})` : "";
+  const currentKeys = server.ssh_key_names.length ? ` (${server.ssh_key_names.join(", ")})` : "";
   const hint = chosenKeys().length
     ? "The ticked keys replace any that it has."
     : server.has_ssh_keys
-    ? `It keeps its current keys${present}, unless you tick others.`
+    ? `It keeps its current keys${currentKeys}, unless you tick others.`
     : "It has no SSH key.";
   const ways = [
     { value: "keys", name: "SSH keys", detail: "Recommended" },
@@ -151,7 +152,8 @@ const chosenKeys = () =>
 
 /** @param {Server} server @param {Image} image */
 function reinstallDialog(server, image) {
-  const hasPassword = usesPassword(server, image), keys = takesKeys(image) && !hasPassword ? chosenKeys() : [];
+  const hasPassword = usesPassword(server, image);
+  const keys = takesKeys(image) && !hasPassword ? chosenKeys() : [];
   const body = {
     ...systemBody({
       ...values,
@@ -188,7 +190,7 @@ function loginChange(server, image, keys) {
  * @param {Server} server
  * @param {{verb: string, loss: () => string, content?: () => any, body: () => Record<string, any>, done?: () => unknown}} form */
 export function rebuildDialog(server, { verb, loss, content, body, done }) {
-  const typed = { typed: "" };
+  const confirmation = { typed: "" };
   chargeDialog(`${verb} ${nameOf(server)}`, {
     button: verb,
     isUsuallyFree: true,
@@ -197,13 +199,13 @@ export function rebuildDialog(server, { verb, loss, content, body, done }) {
       server.host_away_since && h("p", null, h("b", null, wording.offline)),
       whyProtected(server)
         ? h("p", { role: "alert" }, whyProtected(server))
-        : [content?.(), confirmField(server, typed)],
+        : [content?.(), confirmField(server, confirmation)],
     ],
     quote() {
       const { image, isos, volumes } = body();
       return quotePath(`${instancePath(server)}/quote`, { image, isos, rebuild: true, restore_volumes: volumes });
     },
-    isReady: () => !whyProtected(server) && isConfirmed(server, typed),
+    isReady: () => !whyProtected(server) && isConfirmed(server, confirmation),
     destroys: () => true,
     submit: (key) => callApi(`${instancePath(server)}/rebuild`, { method: "POST", body: body(), key }).then(done),
   });

@@ -27,7 +27,7 @@ import { needsUnsoldLicence } from "./systems.js";
 /** @typedef {import("./server_facts.js").Server} Server */
 /** @typedef {import("./server_facts.js").Image} Image */
 
-// No saved key has a slash in its name.
+// The value of the option "Paste another key". No saved key can have this name.
 const PASTED = "/";
 
 /** @param {Server} server */
@@ -89,12 +89,16 @@ function isoPanel(server, why) {
 /** @param {Server} server */
 function rescueDialog(server) {
   const values = { image: "", key: "", pasted: "" };
-  /** Its own image would bring a second disk with the same file system ids. @param {Image[]} images */
-  function systems(images) {
-    const own = [server.image, server.system_image].map((name) => imageNamed(name)?.sha256);
-    const usable = images.filter((image) => !needsUnsoldLicence(server, image)).filter((
-      { sha256, format, backup_of, os, cloud_init },
-    ) => !backup_of && !["iso", "ramdisk"].includes(format) && cloud_init && os !== "windows" && !own.includes(sha256));
+  /** @param {Image} image */
+  const isLinuxCloudImage = ({ format, backup_of, os, cloud_init }) =>
+    !backup_of && !["iso", "ramdisk"].includes(format) && cloud_init && os !== "windows";
+  /** @param {Image[]} images */
+  function systemChoice(images) {
+    // The server's own image cannot rescue it: the two disks would have the same file system ids.
+    const ownHashes = [server.image, server.system_image].map((name) => imageNamed(name)?.sha256);
+    const usable = images.filter((image) =>
+      !needsUnsoldLicence(server, image) && isLinuxCloudImage(image) && !ownHashes.includes(image.sha256)
+    );
     values.image ||= (usable.find(({ licences }) => !licences.length) ?? usable[0])?.name ?? "";
     if (!usable.length) return quiet("No rescue system is available for this server.");
     return choice("Rescue system", values, "image", usable.map(imageOption));
@@ -127,7 +131,7 @@ function rescueDialog(server) {
         h("b", null, "The server restarts"),
         " into a fresh system, with a new password and the SSH key that you choose. Its own disks are attached unchanged.",
       ),
-      whenLoaded(readImages(), systems),
+      whenLoaded(readImages(), systemChoice),
       keyFields(),
       fold("How to mount the disk", mountHint()),
     ],

@@ -39,15 +39,16 @@ export function resizeTab(server) {
 }
 
 /** Whether a plan is of the server's kind. The API decides; this only keeps the list short.
- * @param {Server} server @param {Plan} plan @param {Plan} [present] */
-const isRelated = (server, plan, present) =>
-  (server.private_only || [server.network, present?.network].includes(plan.network)) &&
+ * @param {Server} server @param {Plan} plan @param {Plan} [currentPlan] */
+const isRelated = (server, plan, currentPlan) =>
+  (server.private_only || [server.network, currentPlan?.network].includes(plan.network)) &&
   plan.dedicated === server.dedicated &&
   plan.takes_volumes === server.takes_volumes &&
   plan.gpus === (server.booking_id ? 0 : server.device_ids.length) &&
   (!plan.sites.length || plan.sites.includes(server.site));
 
-/** A plan that offers no automatic backups ends them. @param {Server} server @param {Plan} plan */
+/** Whether the server has bought automatic backups (`backups`) that the new plan does not sell.
+ * @param {Server} server @param {Plan} plan */
 const endsBackups = (server, plan) => server.backups && !plan.optional_backup_plan;
 
 /** @param {Server} server @param {Plan} plan */
@@ -62,11 +63,14 @@ const growsDisk = (server, plan) => plan.disk_bytes > server.disk_bytes && !serv
 /** @param {Server} server @param {Plan} plan */
 const canKeepDisk = (server, plan) => growsDisk(server, plan) && plan.name !== server.plan;
 
-/** Leaving a backup plan deletes its backups. Bought backups survive if the new plan offers them too, and included
- * ones on an upgrade to a plan that includes some. @param {Server} server @param {Plan} plan */
-const losesBackups = (server, plan) =>
-  Boolean(server.backup_plan) && server.backup_plan !== plan.backup_plan &&
-  !(server.backups ? plan.optional_backup_plan : plan.backup_plan && isUpgrade(server, plan));
+/** Whether the change deletes the existing automatic backups. A `backup_plan` is their schedule.
+ * @param {Server} server @param {Plan} plan */
+function losesBackups(server, plan) {
+  if (!server.backup_plan || server.backup_plan === plan.backup_plan) return false;
+  // Bought backups survive if the new plan sells them too, and included ones on an upgrade that includes some.
+  const survive = server.backups ? plan.optional_backup_plan : plan.backup_plan && isUpgrade(server, plan);
+  return !survive;
+}
 
 /** @param {Server} server @param {Plan} plan */
 const quotePathOf = (server, plan) =>
@@ -74,18 +78,18 @@ const quotePathOf = (server, plan) =>
 
 /** @param {Server} server @param {Plan[]} all */
 function chooser(server, all) {
-  const present = all.find(({ name }) => name === server.plan);
-  const plans = all.filter((plan) => isRelated(server, plan, present))
+  const currentPlan = all.find(({ name }) => name === server.plan);
+  const plans = all.filter((plan) => isRelated(server, plan, currentPlan))
     .sort((a, b) => a.memory_bytes - b.memory_bytes || a.vcpus - b.vcpus || a.disk_bytes - b.disk_bytes);
+  /** If the provider has since changed the server's plan, its new terms are a choice too. @param {Plan} plan */
+  const isCurrent = (plan) => plan === currentPlan && plan.version === server.plan_version;
   /** @param {Plan} plan */
-  const isCurrent = (plan) => plan === present && plan.version === server.plan_version;
-  /** @param {Plan} plan */
-  const whyDisabled = (plan) =>
-    isCurrent(plan) && !growsDisk(server, plan)
-      ? "Current plan"
-      : plan.disk_bytes < server.disk_bytes && !(server.boot_volume || server.disk_beyond_plan_bytes)
-      ? "A disk cannot shrink"
-      : "";
+  function whyDisabled(plan) {
+    // A customer who kept a smaller disk can choose the current plan again, to grow it.
+    if (isCurrent(plan) && !growsDisk(server, plan)) return "Current plan";
+    const mayExceedPlan = server.boot_volume || server.disk_beyond_plan_bytes;
+    return plan.disk_bytes < server.disk_bytes && !mayExceedPlan ? "A disk cannot shrink" : "";
+  }
   /** @param {Plan} plan */
   function tile(plan) {
     const path = isCurrent(plan)
@@ -95,7 +99,7 @@ function chooser(server, all) {
     const lines = [counted(plan.vcpus, "vCPU"), `${size(plan.memory_bytes)} memory`, `${size(plan.disk_bytes)} disk`];
     return {
       value: plan.name,
-      name: (plan.title || plan.name) + (plan === present && !isCurrent(plan) ? ", new terms" : ""),
+      name: (plan.title || plan.name) + (plan === currentPlan && !isCurrent(plan) ? ", new terms" : ""),
       about: plan.description,
       detail: [...lines, `${trafficOf(plan)} traffic`].map((line) => h("div", null, line)),
       price: quote && `${money(quote.monthly, quote.currency)} a month`,
@@ -131,15 +135,17 @@ function chooser(server, all) {
 /** @param {Server} server @param {Plan} plan */
 function effects(server, plan, keepsDisk = false) {
   const grows = growsDisk(server, plan) && !keepsDisk;
-  const isLive = readQuote(quotePathOf(server, plan)).quote?.grows_without_restart;
-  const restarts = grows && !isLive || ["vcpus", "memory_bytes"].some((name) => plan[name] !== server[name]);
+  const growsLive = readQuote(quotePathOf(server, plan)).quote?.grows_without_restart;
+  const restarts = (grows && !growsLive) || plan.vcpus !== server.vcpus || plan.memory_bytes !== server.memory_bytes;
   const isOff = ["stopped", "off"].includes(server.state);
+  // At a boot, cloud-init extends the partition. A system from an ISO has no cloud-init.
+  const mustExtendPartition = grows && (server.from_iso || !(isOff || restarts));
   const lines = [
     isOff ? "The server stays off." : restarts ? h("b", null, "The server restarts.") : "The server keeps running.",
     "It keeps its data and IP addresses.",
     keepsDisk && `Its disk stays at ${size(server.disk_bytes)}. Choose this plan again to grow it.`,
     grows && `Its disk grows to ${size(plan.disk_bytes)}, so there is no way back to a plan with a smaller one.`,
-    grows && (server.from_iso || !(isOff || restarts)) && "Extend the partition in the system afterwards.",
+    mustExtendPartition && "Extend the partition in the system afterwards.",
     losesBackups(server, plan) && h("b", null, "Its existing automatic backups are deleted."),
     losesBackups(server, plan) && !plan.backup_plan && "It is no longer backed up automatically.",
   ];

@@ -55,12 +55,13 @@ function listView(servers, titles) {
   const systemOf = (/** @type {any} */ server) =>
     titleOf({ name: server.system_image ?? "", title: titles.get(server.system_image) });
   const words = urlParam("find").toLowerCase().split(/\s+/), label = urlParam("label");
-  const found = servers.filter((server) => !label || labelsOf(server).includes(label))
-    .filter((server) => {
-      const text = [...searchableTexts(server), systemOf(server)].join(" ").toLowerCase();
-      return words.every((word) => text.includes(word));
-    })
-    .reverse();
+  const hasLabel = (/** @type {any} */ server) => !label || labelsOf(server).includes(label);
+  /** @param {any} server */
+  function hasWords(server) {
+    const text = [...searchableTexts(server), systemOf(server)].join(" ").toLowerCase();
+    return words.every((word) => text.includes(word));
+  }
+  const found = servers.filter(hasLabel).filter(hasWords).reverse();
   const showMore = () => [rowsMax += ROWS_STEP, draw()];
   return [
     filterBar(servers, found.length),
@@ -148,7 +149,7 @@ const serverTable = (servers, systemOf) =>
     ],
   });
 
-/** The filter has the same choices, so the keyboard need not stop at each. @param {string[]} labels */
+/** Links that filter by a label. Tab skips them, as the filter bar has the same choices. @param {string[]} labels */
 const labelLinks = (labels) =>
   labels.length > 0 && h(
     "div",

@@ -44,7 +44,7 @@ const NO_TARGET = "None of your servers supports volumes. Choose a plan that say
 export function volumesPage() {
   const reading = readAllPages("/v1/volumes"), servers = readServers();
   const targets = targetsAmong(servers.value ?? []);
-  const order = hasVolumes() && servers.value &&
+  const createButton = hasVolumes() && servers.value &&
     actionButton("Create a volume…", SELF_SERVICE, () => createDialog(targets), { kind: "main" });
   /** @param {Values[]} volumes */
   const view = (volumes) =>
@@ -54,9 +54,9 @@ export function volumesPage() {
       servers.value && !targets.length && notice("plain", NO_TARGET),
       volumes.length
         ? whenLoaded(servers, (all) => volumeTable(volumes, all))
-        : emptyState("disc", "No volumes yet", PURPOSE, order),
+        : emptyState("disc", "No volumes yet", PURPOSE, createButton),
     );
-  return [pageHead("Volumes", { actions: Boolean(reading.value?.length) && order }), whenLoaded(reading, view)];
+  return [pageHead("Volumes", { actions: Boolean(reading.value?.length) && createButton }), whenLoaded(reading, view)];
 }
 
 /** The servers that can get a volume. @param {Values[]} servers */
@@ -72,8 +72,8 @@ const isBootVolume = ({ volume_id }, server) => server?.boot_volume?.volume_id =
 const detachButton = (volume) =>
   actionButton("Detach…", { ...OPERATOR, evenAtLimit: true }, () => detachDialog(volume), { subject: nameOf(volume) });
 
-/** What holds a volume now. @param {Values} opened the volume as it was when its button was pressed */
-const readHolders = (opened) =>
+/** What prevents a volume's deletion now. @param {Values} opened the volume as it was when its button was pressed */
+const readObstacles = (opened) =>
   findWhenLoaded(
     [readAllPages("/v1/volumes"), readAllPages("/v1/instances")],
     (/** @type {Values[]} */ volumes, servers) => {
@@ -114,7 +114,7 @@ function volumeTable(volumes, servers) {
       actionButton(
         "Delete…",
         RIGHT_TO_DELETE,
-        () => deleteWhenUnused(subject, () => readHolders(volume), () => deleteDialog(volume)),
+        () => deleteWhenUnused(subject, () => readObstacles(volume), () => deleteDialog(volume)),
         { subject },
       ),
     );
