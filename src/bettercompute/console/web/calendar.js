@@ -33,16 +33,19 @@ let shown = null;
 let drag = null;
 /** The booking under the pointer or the keyboard, or a sentence about the strip. @type {Hold | string | null} */
 let pointed = null;
-/** The row that Tab reaches, and the row to scroll to. */
-let tabStop = "", scrollTarget = "";
+/** The node whose row Tab reaches, and the node whose row the next drawing scrolls to. */
+let tabStopNodeId = "", scrollToNodeId = "";
+
+/** @param {number} value @param {number} least @param {number} most */
+const clamp = (value, least, most) => Math.max(least, Math.min(most, value));
 
 /** Give each row its height and its place. The lanes of few nodes grow until they fill `available_px`.
  * @param {Omit<Row, "top" | "height" | "bottom">[]} rows @param {number} available_px @returns {Row[]} */
 export function layOutRows(rows, available_px) {
   const notes_px = rows.map((row) => notesOf(row).length * NOTE_PX);
-  const left_px = notes_px.reduce((left, note_px) => left - note_px - GAP_PX, available_px);
-  const lanes = rows.reduce((sum, row) => sum + row.lanes.length, 0);
-  const lane_px = Math.max(LANE_MIN_PX, Math.min(LANE_MAX_PX, Math.floor(left_px / lanes)));
+  const forLanes_px = notes_px.reduce((remaining_px, note_px) => remaining_px - note_px - GAP_PX, available_px);
+  const laneCount = rows.reduce((sum, row) => sum + row.lanes.length, 0);
+  const lane_px = clamp(Math.floor(forLanes_px / laneCount), LANE_MIN_PX, LANE_MAX_PX);
   let bottom = 0;
   return rows.map((row, index) => {
     const top = bottom + GAP_PX, height = Math.max(ROW_PX, row.lanes.length * lane_px);
@@ -52,7 +55,7 @@ export function layOutRows(rows, available_px) {
 }
 
 /** Scroll to a node's row at the next drawing. @param {string} node_id */
-export const scrollToNode = (node_id) => scrollTarget = node_id;
+export const scrollToNode = (node_id) => scrollToNodeId = node_id;
 
 /** What the pointer is at, as a sentence, or "". */
 export const caption = () => typeof pointed === "string" ? pointed : pointed ? describeHold(pointed) : "";
@@ -62,14 +65,14 @@ const describeHold = (hold) =>
   `${customerName(hold.owner) || "No customer"}: ${counted(hold.device_ids.length, "GPU")} of ${hold.node_id}, ` +
   `${during(hold.from, hold.until)}, ${troubleOf(hold) || hold.state}`;
 
-/** @param {Hold | string | null} to */
+/** Return an event handler that sets what the caption describes. @param {Hold | string | null} to */
 const pointAt = (to) => () => {
   pointed = to;
   draw();
 };
 
 /** Where a moment lies in the period, from 0 to 100. @param {Period} period @param {number} at */
-const percentOf = ({ from, until }, at) => Math.max(0, Math.min(100, 100 * (at - from) / (until - from)));
+const percentOf = ({ from, until }, at) => clamp(100 * (at - from) / (until - from), 0, 100);
 
 /** @param {Period} period @param {number} from @param {number} until */
 const horizontalStyle = (period, from, until) => ({
@@ -82,15 +85,15 @@ export function calendar(props) {
   shown = props;
   const { period, rows } = props, now = Date.now(), ticks = ticksOf(period), last = rows[rows.length - 1];
   const element = document.querySelector(".calendar"),
-    target = element && rows.find(({ host }) => host.node_id === scrollTarget);
+    target = element && rows.find(({ host }) => host.node_id === scrollToNodeId);
   if (target) scrollTo(element, target, true);
   // At the first drawing there is no element to scroll yet, so the next frame tries again.
-  if (element) scrollTarget = "";
-  else if (scrollTarget) requestAnimationFrame(draw);
+  if (element) scrollToNodeId = "";
+  else if (scrollToNodeId) requestAnimationFrame(draw);
   const top = (element?.scrollTop ?? 0) - OVERSCAN_PX, bottom = top + innerHeight + 2 * OVERSCAN_PX;
   const visible = rows.filter((row) => row.bottom > top && row.top < bottom);
-  const stop = visible.find(({ host }) => host.node_id === tabStop) ??
-    visible.find((row) => row.top >= top + OVERSCAN_PX);
+  const firstInSight = visible.find((row) => row.top >= top + OVERSCAN_PX) ?? visible[0];
+  const tabStopRow = visible.find(({ host }) => host.node_id === tabStopNodeId) ?? firstInSight;
   const width_px = element?.querySelector(".lines")?.clientWidth ?? innerWidth;
   const outlines = drag?.hasMoved ? [draggedOutline(props)] : props.outlines;
   return h(
@@ -114,7 +117,7 @@ export function calendar(props) {
         onpointercancel: cancelDrag,
         onpointerleave: pointAt(null),
       },
-      visible.map((row) => rowView(row, props, outlines, row === (stop ?? visible[0]), width_px)),
+      visible.map((row) => rowView(row, props, outlines, row === tabStopRow, width_px)),
       h(
         "div",
         { key: "lines", class: "lines" },
@@ -189,9 +192,9 @@ function head({ period, free, total }, ticks, now) {
 function rowView(row, { period, found }, outlines, isTabStop, width_px) {
   const { host, gpus, lanes, top, height } = row, { node_id, away_since } = host, lane_px = height / lanes.length;
   const now = Date.now(), dirty = gpus.filter(({ not_clean }) => not_clean);
-  /** A box for each run of neighbouring lanes. The tallest is the main one, which the keyboard reaches.
+  /** Call `box` for each run of neighbouring lanes. The tallest is the main one, which the keyboard reaches.
    * @param {{from: number, until: number}} time @param {string[]} device_ids
-   * @param {(style: any, isMain: boolean, hasRoom: boolean) => any} box */
+   * @param {(style: any, isMain: boolean, fitsLabel: boolean) => any} box */
   const boxes = ({ from, until }, device_ids, box) =>
     until > period.from && from < period.until &&
     laneRunsOf(lanes, device_ids).sort((a, b) => b[1] - a[1]).map(([first, count], index) => {
@@ -308,7 +311,8 @@ function notesOf({ host, gpus }) {
   return [...faulty.length ? [faultText(faulty)] : [], ...dirty.length ? [notCleanText(host, dirty)] : []];
 }
 
-/** @param {Element} element @param {Row} row @param {boolean} [isCentred] if it is out of sight */
+/** Scroll a row that is out of sight to the nearest edge, or with `isCentred` to the middle.
+ * @param {Element} element @param {Row} row */
 function scrollTo(element, { top, bottom }, isCentred = false) {
   const visible_px = element.clientHeight - (element.firstElementChild?.clientHeight ?? 0);
   const least = bottom + GAP_PX - visible_px, most = top - GAP_PX;
@@ -316,25 +320,25 @@ function scrollTo(element, { top, bottom }, isCentred = false) {
   element.scrollTop = isCentred ? (least + most) / 2 : Math.min(most, Math.max(least, element.scrollTop));
 }
 
-/** @param {any} event */
-function corner({ currentTarget, clientX, clientY }) {
+/** The moment under the pointer, and its distance from the top of the rows. @param {any} event */
+function dragCorner({ currentTarget, clientX, clientY }) {
   const { left, width, top } = currentTarget.querySelector(".lines").getBoundingClientRect();
   const { from, until } = /** @type {CalendarProps} */ (shown).period;
-  return { at: from + (until - from) * Math.max(0, Math.min(1, (clientX - left) / width)), y: clientY - top };
+  return { at: from + (until - from) * clamp((clientX - left) / width, 0, 1), y: clientY - top };
 }
 
-/** A finger scrolls instead. @param {any} event */
+/** Only the main button of a mouse or a pen drags: a finger scrolls. @param {any} event */
 function beginDrag(event) {
   if (!shown?.book || event.button || event.pointerType === "touch" || event.target.closest("a")) return;
   event.preventDefault();
   event.currentTarget.setPointerCapture(event.pointerId);
-  drag = { begin: corner(event), end: corner(event), x: event.clientX, hasMoved: false };
+  drag = { begin: dragCorner(event), end: dragCorner(event), x: event.clientX, hasMoved: false };
 }
 
 /** @param {any} event */
 function moveDrag(event) {
   if (!drag) return;
-  drag.end = corner(event);
+  drag.end = dragCorner(event);
   drag.hasMoved ||= Math.abs(event.clientX - drag.x) >= DRAG_MIN_PX;
   const { from, until, label } = draggedOutline(/** @type {CalendarProps} */ (shown));
   pointAt(drag.hasMoved && until > from ? `${label}, ${during(from, until)}` : null)();
@@ -357,21 +361,15 @@ function cancelDrag() {
 function draggedOutline({ rows, period }) {
   const { begin, end } = /** @type {NonNullable<typeof drag>} */ (drag), { step_ms } = SPANS[period.span];
   const [early, late] = [begin.at, end.at].sort((a, b) => a - b).map((at) => snapped(at, step_ms));
-  const [first, last] = [begin.y, end.y].map((y) =>
+  const [beginRow, endRow] = [begin.y, end.y].map((y) =>
     Math.max(0, rows.findLastIndex(({ top }) => top - GAP_PX / 2 <= y))
   );
-  const { gpus: all, top, height } = rows[first];
-  const { model } = all[Math.max(0, Math.min(all.length - 1, Math.floor(all.length * (begin.y - top) / height)))];
-  const at = Math.max(begin.at, Date.now());
-  const candidates = rows.slice(Math.min(first, last), Math.max(first, last) + 1).map(
-    ({ host, gpus, closed, holds }) => {
-      const held = holds.filter(({ from, until }) => from <= at && at < until).flatMap((hold) => hold.device_ids);
-      const alike = gpus.filter((gpu) => gpu.model === model), healthy = alike.filter((gpu) => !gpu.fault);
-      const ids = (healthy.length ? healthy : alike).map((gpu) => gpu.device_id);
-      const free = ids.filter((id) => !closed.has(id) && !held.includes(id));
-      return { node_id: host.node_id, ids: free.length ? free : ids };
-    },
-  ).filter(({ ids }) => ids.length);
+  const { gpus: rowGpus, top, height } = rows[beginRow];
+  const beginLane = clamp(Math.floor(rowGpus.length * (begin.y - top) / height), 0, rowGpus.length - 1);
+  const { model } = rowGpus[beginLane], at = Math.max(begin.at, Date.now());
+  const candidates = rows.slice(Math.min(beginRow, endRow), Math.max(beginRow, endRow) + 1)
+    .map((row) => ({ node_id: row.host.node_id, ids: gpusToOutline(row, model, at) }))
+    .filter(({ ids }) => ids.length);
   const gpus = Math.min(...candidates.map(({ ids }) => ids.length));
   return {
     from: Math.max(early, Date.now()),
@@ -381,6 +379,16 @@ function draggedOutline({ rows, period }) {
     gpus,
     model,
   };
+}
+
+/** The ids of a node's free GPUs of a model. If none is free at that moment, those without a fault, or else all.
+ * @param {Row} row @param {string} model @param {number} at */
+function gpusToOutline({ gpus, closed, holds }, model, at) {
+  const held = holds.filter(({ from, until }) => from <= at && at < until).flatMap((hold) => hold.device_ids);
+  const ofModel = gpus.filter((gpu) => gpu.model === model), healthy = ofModel.filter((gpu) => !gpu.fault);
+  const ids = (healthy.length ? healthy : ofModel).map((gpu) => gpu.device_id);
+  const free = ids.filter((id) => !closed.has(id) && !held.includes(id));
+  return free.length ? free : ids;
 }
 
 /** Up and down move among the nodes, left and right among a node's bookings. @param {KeyboardEvent} event */
@@ -399,12 +407,14 @@ export function calendarKeys(event) {
   if (by === undefined) return;
   event.preventDefault();
   const index = rows.findIndex(({ host }) => host.node_id === here?.dataset.id);
-  const row = rows[Math.max(0, Math.min(rows.length - 1, index + by))];
-  tabStop = row.host.node_id;
+  const row = rows[clamp(index + by, 0, rows.length - 1)];
+  tabStopNodeId = row.host.node_id;
   scrollTo(element, row);
   pointAt(null)();
-  // After the row is there.
+  // Only visible rows are drawn, so the row's element may exist only after the next drawing.
   queueMicrotask(() =>
-    element.querySelector(`.node[data-id="${CSS.escape(tabStop)}"]`)?.querySelector("a")?.focus({ preventScroll: true })
+    element.querySelector(`.node[data-id="${CSS.escape(tabStopNodeId)}"]`)?.querySelector("a")?.focus({
+      preventScroll: true,
+    })
   );
 }

@@ -20,7 +20,8 @@ export const daysAfter = (at, days) => fromWallClock(+wallClock(at) + days * DAY
 /** @param {number} at */
 export const midnight = (at) => fromWallClock(wallClock(at).setUTCHours(0, 0, 0, 0));
 
-/** The period that begins shortly before a moment. @param {string} span @param {number} at */
+/** The period that shows a moment. A day begins two full hours before it, and a longer span at its midnight.
+ * @param {string} span @param {number} at */
 export const periodAround = (span, at) =>
   periodFrom(span, span === "day" ? at - +wallClock(at) % HOUR_MS - 2 * HOUR_MS : midnight(at));
 
@@ -57,7 +58,8 @@ export function laneRunsOf(lanes, device_ids) {
  * one that is past its end, and one that waits. @param {Lanes} node @param {number} now */
 export function freeSteps({ lanes, closed, holds }, now) {
   const holders = new Map(lanes.map((id) => [id, 0]));
-  const changes = [...holds, { from: now, until: Infinity, device_ids: [...closed] }]
+  const closedAsHold = { from: now, until: Infinity, device_ids: [...closed] };
+  const changes = [...holds, closedAsHold]
     .flatMap(({ from, until, device_ids }) => [{ at: from, by: 1, device_ids }, { at: until, by: -1, device_ids }])
     .filter(({ at }) => at < Infinity).sort((a, b) => a.at - b.at);
   /** @type {[number, number][]} */ const steps = [[-Infinity, lanes.length]];
@@ -67,7 +69,8 @@ export function freeSteps({ lanes, closed, holds }, now) {
       const before = holders.get(id);
       if (before === undefined) continue;
       holders.set(id, before + by);
-      free += Number(before + by === 0) - Number(before === 0);
+      const wasFree = before === 0, isFree = before + by === 0;
+      free += Number(isFree) - Number(wasFree);
     }
     const isLastAtMoment = changes[index + 1]?.at !== at;
     if (isLastAtMoment && steps.at(-1)?.[1] !== free) steps.push([at, free]);
@@ -78,7 +81,8 @@ export function freeSteps({ lanes, closed, holds }, now) {
 /** The least number of GPUs that are free on all nodes together, in each of `count` equal parts of a time.
  * @param {[number, number][][]} stepsOfNodes @param {{from: number, until: number}} time @param {number} count */
 export function leastFree(stepsOfNodes, { from, until }, count) {
-  /** @type {Map<number, number>} */ const changes = new Map([[from, 0]]);
+  /** By how much the sum changes at each moment. Earlier steps count at `from`. @type {Map<number, number>} */
+  const changes = new Map([[from, 0]]);
   for (const steps of stepsOfNodes) {
     steps.forEach(([at, free], index) => {
       const moment = Math.max(at, from), by = free - (steps[index - 1]?.[1] ?? 0);
@@ -86,12 +90,13 @@ export function leastFree(stepsOfNodes, { from, until }, count) {
     });
   }
   const moments = [...changes.keys()].sort((a, b) => a - b), least = Array(count).fill(Infinity);
-  const part = (/** @type {number} */ at) => count * (at - from) / (until - from);
+  const partAt = (/** @type {number} */ at) => count * (at - from) / (until - from);
   let free = 0;
   moments.forEach((at, index) => {
     free += changes.get(at) ?? 0;
-    const end = Math.ceil(part(moments[index + 1] ?? until));
-    for (let slot = Math.floor(part(at)); slot < end; slot++) least[slot] = Math.min(least[slot], free);
+    // This sum lasts until the next moment, and counts in each part that it touches.
+    const end = Math.ceil(partAt(moments[index + 1] ?? until));
+    for (let part = Math.floor(partAt(at)); part < end; part++) least[part] = Math.min(least[part], free);
   });
   return least;
 }
@@ -99,10 +104,10 @@ export function leastFree(stepsOfNodes, { from, until }, count) {
 /** The first moment, not before `from`, from which a node has `count` GPUs free for an hour; or Infinity.
  * @param {[number, number][]} steps @param {number} count @param {number} from */
 export function firstFree(steps, count, from) {
-  let since = Infinity;
+  let freeSince = Infinity;
   for (const [at, free] of steps) {
-    if (at - since >= HOUR_MS) break;
-    since = free < count ? Infinity : Math.min(since, Math.max(at, from));
+    if (at - freeSince >= HOUR_MS) break;
+    freeSince = free < count ? Infinity : Math.min(freeSince, Math.max(at, from));
   }
-  return since;
+  return freeSince;
 }

@@ -33,8 +33,8 @@ const PRICES = {
   memory_gib: "No plan: memory, GiB a month",
   disk_gib: "No plan: disk, GiB a month",
 };
-/** The lists of prices by name, with their labels and options. */
-const LISTS = {
+/** The fields that hold a price for each name, such as a GPU model, as [label, command-line option]. */
+const PRICE_LISTS = {
   gpus: ["GPUs an hour, by model", "--gpu"],
   machines: ["Machines a month, by label plan", "--machine"],
   licences: ["Licences a month, by name", "--licence"],
@@ -204,45 +204,39 @@ function salesPlanDialog(plan) {
       ];
     },
     isReady: () => values.name.trim() !== "",
-    command() {
-      const given = body();
-      return shellLine([
-        ...[
-          "better-compute",
-          "plans",
-          plan ? "set" : "add",
-          values.name.trim() || "NAME",
-          "--vcpus",
-          String(given.vcpus ?? 1),
-        ],
-        ...["memory", "disk"].flatMap((name) =>
-          given[`${name}_bytes`] ? [`--${name}`, exactSize(given[`${name}_bytes`])] : []
-        ),
-        ...["--network", given.network, "--traffic", String(given.traffic_bytes ?? "unlimited")],
-        ...(given.throttle_bits_per_second || plan?.throttle_bits_per_second
-          ? ["--throttle", given.throttle_bits_per_second ? exactRate(given.throttle_bits_per_second) : "none"]
-          : []),
-        ...["title", "description", "gpu_model"].flatMap((name) =>
-          given[name] || plan?.[name] ? [`--${name.replace("_", "-")}`, given[name]] : []
-        ),
-        // Only changed limits are named. A count is removed with 0, and a rate or a share with `none`.
-        ...Object.entries(LIMITS).flatMap(([name, { option, shown }]) =>
-          given[name] === (plan?.[name] ?? 0)
-            ? []
-            : [option, given[name] || shown === String ? shown(given[name]) : "none"]
-        ),
-        ...["pool", "selector", "hourly", "monthly", "optional_backup_plan", "backups_monthly"].flatMap((name) =>
-          given[name] || plan?.[name] ? [`--${name.replaceAll("_", "-")}`, given[name] || "none"] : []
-        ),
-        ...given.sites.length || plan?.sites.length ? ["--site", given.sites.join() || "all"] : [],
-      ]);
-    },
+    command: () => planCommand(values.name.trim() || "NAME", body(), plan),
     async submit(key) {
       if (plan) return callApi(`/v1/plans/${plan.name}`, { method: "PATCH", body: body() });
       await callApi("/v1/plans", { method: "POST", body: { ...body(), name: values.name.trim() }, key });
       setUrlParams({ tab: "plans" });
     },
   });
+}
+
+/** The command line that adds a plan or changes `saved`.
+ * @param {string} planName @param {Values} given the request's body @param {Values | null} saved */
+function planCommand(planName, given, saved) {
+  const isSetOrCleared = (/** @type {string} */ name) => given[name] || saved?.[name];
+  const changedLimits = Object.entries(LIMITS).filter(([name]) => given[name] !== (saved?.[name] ?? 0));
+  const throttle = given.throttle_bits_per_second ? exactRate(given.throttle_bits_per_second) : "none";
+  return shellLine([
+    ...["better-compute", "plans", saved ? "set" : "add", planName, "--vcpus", String(given.vcpus ?? 1)],
+    ...["memory", "disk"].flatMap((name) =>
+      given[`${name}_bytes`] ? [`--${name}`, exactSize(given[`${name}_bytes`])] : []
+    ),
+    ...["--network", given.network, "--traffic", String(given.traffic_bytes ?? "unlimited")],
+    ...isSetOrCleared("throttle_bits_per_second") ? ["--throttle", throttle] : [],
+    ...["title", "description", "gpu_model"].filter(isSetOrCleared)
+      .flatMap((name) => [`--${name.replace("_", "-")}`, given[name]]),
+    ...changedLimits.flatMap(([name, { option, shown }]) => {
+      // A count is removed with 0, and a rate or a share with `none`.
+      const isCount = shown === String;
+      return [option, given[name] || isCount ? shown(given[name]) : "none"];
+    }),
+    ...["pool", "selector", "hourly", "monthly", "optional_backup_plan", "backups_monthly"].filter(isSetOrCleared)
+      .flatMap((name) => [`--${name.replaceAll("_", "-")}`, given[name] || "none"]),
+    ...given.sites.length || saved?.sites.length ? ["--site", given.sites.join() || "all"] : [],
+  ]);
 }
 
 /** @param {string} name */
@@ -273,7 +267,7 @@ function pricesView() {
 function priceTable(prices) {
   const rows = [
     ...Object.entries(PRICES).map(([name, label]) => ({ label, price: prices[name] })),
-    ...Object.entries(LISTS).flatMap(([list, [label]]) =>
+    ...Object.entries(PRICE_LISTS).flatMap(([list, [label]]) =>
       Object.entries(prices[list]).map(([name, price]) => ({
         label: `${label}: ${name === "*" ? "any other" : name}`,
         price,
@@ -290,9 +284,10 @@ function priceTable(prices) {
 function pricesDialog(prices) {
   /** @type {Values} */ const values = {
     ...prices,
-    ...Object.fromEntries(Object.keys(LISTS).map((list) => [list, pairs(prices[list]).join("\n")])),
+    ...Object.fromEntries(Object.keys(PRICE_LISTS).map((list) => [list, pairs(prices[list]).join("\n")])),
   };
-  /** The lines of a list, with null for the prices that were taken out. @param {string} list */
+  /** Read the typed `NAME=PRICE` lines. A price without a name is for any other (`*`). A name whose line was deleted
+   * gets null, which removes its price. @param {string} list */
   const parseList = (list) =>
     Object.fromEntries([
       ...Object.keys(prices[list]).map((name) => [name, null]),
@@ -305,7 +300,7 @@ function pricesDialog(prices) {
   const body = () => ({
     ...Object.fromEntries(Object.keys(PRICES).map((name) => [name, values[name]?.trim() || null])),
     currency: values.currency.trim(),
-    ...Object.fromEntries(Object.keys(LISTS).map((list) => [list, parseList(list)])),
+    ...Object.fromEntries(Object.keys(PRICE_LISTS).map((list) => [list, parseList(list)])),
   });
   formDialog("Change the prices", {
     button: "Save",
@@ -317,10 +312,10 @@ function pricesDialog(prices) {
         ),
       ),
       fieldRow(
-        field(LISTS.gpus[0], values, "gpus", { rows: 3, placeholder: "H100=2.50" }),
-        field(LISTS.machines[0], values, "machines", { rows: 3, placeholder: "epyc-64=199" }),
-        field(LISTS.licences[0], values, "licences", { rows: 3, placeholder: "windows=20" }),
-        field(LISTS.pool_volume_gib[0], values, "pool_volume_gib", { rows: 3, placeholder: "fast=0.10" }),
+        field(PRICE_LISTS.gpus[0], values, "gpus", { rows: 3, placeholder: "H100=2.50" }),
+        field(PRICE_LISTS.machines[0], values, "machines", { rows: 3, placeholder: "epyc-64=199" }),
+        field(PRICE_LISTS.licences[0], values, "licences", { rows: 3, placeholder: "windows=20" }),
+        field(PRICE_LISTS.pool_volume_gib[0], values, "pool_volume_gib", { rows: 3, placeholder: "fast=0.10" }),
       ),
       quiet("New prices apply from now on, also to what customers already have. GPU bookings keep their prices."),
     ],
@@ -331,7 +326,9 @@ function pricesDialog(prices) {
         ...["currency", ...Object.keys(PRICES)].flatMap((
           name,
         ) => [`--${name.replace("_", "-")}`, given[name] ?? "none"]),
-        ...Object.entries(LISTS).flatMap(([name, [, option]]) => pairs(given[name]).flatMap((pair) => [option, pair])),
+        ...Object.entries(PRICE_LISTS).flatMap(([name, [, option]]) =>
+          pairs(given[name]).flatMap((pair) => [option, pair])
+        ),
       ]);
     },
     submit: () => callApi("/v1/prices", { method: "PATCH", body: body() }),

@@ -13,7 +13,7 @@ import { nodeState } from "./runs.js";
 const PAYLOAD_EVERY_MS = 60_000;
 const WITHHELD = "Your token may not run this command, so its input and output are hidden.";
 
-/** A command of a batch with its whole payload, which lists cut short. @param {string} batch_id */
+/** The first command of a batch with its whole payload, which lists cut short. @param {string} batch_id */
 export function firstCommand(batch_id) {
   const path = `/v1/commands?batch_id=${batch_id}&limit=1`;
   // Poll only until the batch has a command.
@@ -26,9 +26,8 @@ export function payloadView(command) {
   if (!command) return null;
   if (command.withheld) return quiet(WITHHELD);
   const { script, argv, ...rest } = command.payload;
-  const text = [script, argv && shellLine(argv), Object.keys(rest).length && JSON.stringify(rest, null, 2)].filter(
-    Boolean,
-  ).join("\n");
+  const otherFields = Object.keys(rest).length > 0 && JSON.stringify(rest, null, 2);
+  const text = [script, argv && shellLine(argv), otherFields].filter(Boolean).join("\n");
   return text && pre(text);
 }
 
@@ -44,8 +43,8 @@ export const commandLog = (commands, name) =>
 function details(id) {
   const path = `/v1/commands/${id}`, reading = read(path), command = reading.value;
   if (!command) return loadingOrError(reading);
-  const state = nodeState(command.state), isOpen = state === "waiting" || state === "running";
-  /** @type {any[]} */ const reasons = isOpen && read(`${path}/why`).value?.reasons || [];
+  const state = nodeState(command.state), isUnfinished = state === "waiting" || state === "running";
+  /** @type {any[]} */ const reasons = isUnfinished && read(`${path}/why`).value?.reasons || [];
   /** @type {any[]} */ const chunks = !command.withheld && read(`${path}/output`).value?.items || [];
   return [
     h(
@@ -63,7 +62,7 @@ function details(id) {
       { class: "acts" },
       h("code", { class: "quiet" }, id),
       command.batch_id && h("a", { class: "button", href: `/console/runs/${command.batch_id}` }, "Open its run"),
-      isOpen &&
+      isUnfinished &&
         guardedButton(
           "Cancel…",
           { needs: "operator" },

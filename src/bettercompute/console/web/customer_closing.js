@@ -23,13 +23,14 @@ const POOL_TRASH = "Disks that were in a storage pool are erased a day after the
 const REASON_PROPS = { placeholder: "For the audit log. The customer does not see it." };
 
 /** @param {string} text @param {string} tab */
-const tabLink = (text, tab, kind = "link") => h("a", { class: kind, href: urlWith({ tab, after: "" }) }, text);
+const tabLink = (text, tab, className = "link") =>
+  h("a", { class: className, href: urlWith({ tab, after: "" }) }, text);
 
 /** @param {string} noun @param {string} owner */
 const readOwned = (noun, owner) => readAllPages(withQuery(`/v1/${noun}`, { owner }));
 
 /** Resuming does not end this suspension. @param {Values} account */
-const isHeldByLimit = ({ spending_percent, suspend_at_limit }) => spending_percent >= 100 && suspend_at_limit;
+const isSuspendedByLimit = ({ spending_percent, suspend_at_limit }) => spending_percent >= 100 && suspend_at_limit;
 
 /** @param {Values} account */
 export const suspensionButton = (account) =>
@@ -46,10 +47,10 @@ const shopWarnings = ({ warnings }) =>
 /** What restricts an account, above all its tabs. @param {Values} account */
 export function stateNotices(account) {
   const { state, state_since, why, not_off, terminating, shop_terminated, spending_percent } = account;
-  const closing = urlParam("tab") !== "close-account" &&
+  const closeAccountLink = urlParam("tab") !== "close-account" &&
     tabLink(terminating ? "Show the progress" : "Close the account", "close-account", "button");
   const instances = not_off.length > 0 ? readOwned("instances", account.name).value ?? [] : [];
-  const running = instances.filter((vm) => not_off.includes(vm.name));
+  const maybeRunning = instances.filter((vm) => not_off.includes(vm.name));
   return [
     (state === "suspended" || shop_terminated) && notice(
       terminating ? "busy" : "warn",
@@ -60,13 +61,13 @@ export function stateNotices(account) {
         why && ` Reason: ${why}`,
       ),
       shopWarnings(account),
-      running.length > 0 && h(
+      maybeRunning.length > 0 && h(
         "p",
         null,
         "These VMs may still run, because their hosts have not confirmed a shutdown: ",
-        running.map((vm, index) => [index > 0 && ", ", instanceLink(vm)]),
+        maybeRunning.map((vm, index) => [index > 0 && ", ", instanceLink(vm)]),
       ),
-      h("div", { class: "actions" }, state === "suspended" && suspensionButton(account), closing),
+      h("div", { class: "actions" }, state === "suspended" && suspensionButton(account), closeAccountLink),
     ),
     spending_percent >= 100 && notice(
       "bad",
@@ -74,7 +75,7 @@ export function stateNotices(account) {
         "p",
         null,
         h("b", null, "The spending limit is reached."),
-        isHeldByLimit(account) ? " The account stays suspended" : " The customer cannot order more",
+        isSuspendedByLimit(account) ? " The account stays suspended" : " The customer cannot order more",
         " until the limit is raised or the month ends.",
       ),
       buttonIfAllowed("Raise the limit…", ADMIN, () => spendingDialog(account)),
@@ -90,8 +91,10 @@ function readHoldings(account) {
     .map((noun) => readOwned(noun, name));
   const unread = readings.find(({ value }) => !value);
   if (unread) return { value: undefined, failure: unread.failure };
-  const [instances, volumes, networks, addresses, usable] = readings.map(({ value }) => value ?? []);
-  const images = usable.filter(({ owner }) => owner === name), backups = images.filter((image) => image.backup_of);
+  const [instances, volumes, networks, addresses, usableImages] = readings.map(({ value }) => value ?? []);
+  // The API also lists the provider's images that the customer may use.
+  const images = usableImages.filter(({ owner }) => owner === name);
+  const backups = images.filter((image) => image.backup_of);
   /** @param {string} kind @param {Values[]} things @param {any} action @returns {Holding} */
   const holding = (kind, things, action) => ({ kind, names: things.map(titleOf), count: things.length, action });
   const all = [
@@ -118,7 +121,7 @@ const machinesLink = (tenant) =>
 /** @param {Values} account */
 export function closingView(account) {
   const { state, terminating } = account, reading = readHoldings(account), holdings = reading.value;
-  const isSuspended = state === "suspended", isEmptied = holdings?.every(({ kind }) => kind === "Backups");
+  const isSuspended = state === "suspended", holdsOnlyBackups = holdings?.every(({ kind }) => kind === "Backups");
   return [
     panel(
       "Close the account",
@@ -138,7 +141,7 @@ export function closingView(account) {
           "Their billing ends. Backups are kept for some days, and a storage pool keeps deleted disks for one day. " +
           "The account remains, suspended.",
         terminating && badge("busy", "In progress"),
-        !terminating && isSuspended && isEmptied ? badge("good", "Done") : buttonIfAllowed(
+        !terminating && isSuspended && holdsOnlyBackups ? badge("good", "Done") : buttonIfAllowed(
           terminating ? "Terminate again…" : "Terminate…",
           ADMIN,
           () => terminationDialog(account),
@@ -172,14 +175,15 @@ export function closingView(account) {
 }
 
 /** @param {string} owner */
-const protectedOf = (owner) => (readOwned("instances", owner).value ?? []).filter((vm) => vm.protected && !isGone(vm));
+const protectedVmsOf = (owner) =>
+  (readOwned("instances", owner).value ?? []).filter((vm) => vm.protected && !isGone(vm));
 
 /** What a termination is refused for, or waits for. @param {Values} account */
 function terminationNotices({ name, terminating, termination_message: message }) {
   const onOfflineHosts = (readOwned("instances", name).value ?? []).filter((vm) => terminating && vm.host_away_since);
-  const wipe = /rollout (\S+) wipes/.exec(message)?.[1];
+  const wipeRolloutId = /rollout (\S+) wipes/.exec(message)?.[1];
   return [
-    protectedOf(name).map((vm) =>
+    protectedVmsOf(name).map((vm) =>
       notice(
         "warn",
         h("p", null, instanceLink(vm), " is protected from deletion, so the account cannot be terminated."),
@@ -192,7 +196,7 @@ function terminationNotices({ name, terminating, termination_message: message })
       [...new Set(onOfflineHosts.map(({ node_id }) => node_id))].map((id) =>
         h("p", null, "It waits for ", nodeLink(id), ", which is offline. Bring the host back, or declare it lost.")
       ),
-      wipe && h("a", { class: "button", href: `/console/runs/${wipe}` }, "Show the wipe"),
+      wipeRolloutId && h("a", { class: "button", href: `/console/runs/${wipeRolloutId}` }, "Show the wipe"),
     ),
   ];
 }
@@ -201,7 +205,7 @@ function terminationNotices({ name, terminating, termination_message: message })
 function suspensionDialog(account, verb) {
   const { name, terminating } = account, values = { why: "" }, button = capitalized(verb);
   const resuming = () => [
-    isHeldByLimit(account)
+    isSuspendedByLimit(account)
       ? notice(
         "warn",
         "Its spending limit keeps the account suspended.",
@@ -243,10 +247,10 @@ function terminationDialog(account) {
         h("b", null, "Its VMs, volumes, networks, IP addresses and images are deleted."),
         " Its bookings end, and its dedicated servers are wiped. The account remains, suspended.",
       ),
-      protectedOf(name).length > 0 && notice(
+      protectedVmsOf(name).length > 0 && notice(
         "warn",
-        `First remove the protection of ${listed(protectedOf(name).map(titleOf))}.`,
-        buttonIfAllowed("Remove protection…", OPERATOR, () => unprotectDialog(protectedOf(name)[0])),
+        `First remove the protection of ${listed(protectedVmsOf(name).map(titleOf))}.`,
+        buttonIfAllowed("Remove protection…", OPERATOR, () => unprotectDialog(protectedVmsOf(name)[0])),
       ),
       field("Days to keep its backups", values, "days", { inputmode: "numeric" }),
       quiet("Backups that staff have made by hand stay until you delete them on this page."),

@@ -11,7 +11,7 @@ import { gigabytes, monthAfter, monthName, number } from "./words.js";
 
 /** @typedef {Record<string, any>} Values */
 
-// The API adds up a month for each answer.
+// The API adds up a whole month for each answer, so costs are read less often than other data.
 const EVERY_MS = 10_000, TITLES_EVERY_MS = 60_000;
 const RESOURCES_MAX = 500;
 /** The generated name of an extra IP address that was ordered with a VM. */
@@ -33,8 +33,8 @@ const KINDS = {
   machine: "Dedicated server",
   licence: "Licence",
 };
-/** The lists that have the titles of billed things, with the field of their ids. */
-const TITLED = {
+/** The API's lists in which the titles of billed resources are looked up, each with the name of its id field. */
+const ID_FIELDS_BY_LIST = {
   instances: "instance_id",
   volumes: "volume_id",
   "private-networks": "network_id",
@@ -100,6 +100,7 @@ export function costView(account) {
 
 /** @param {Values} costs */
 function summary({ amount, currency, closed, items, traffic_pool: pool }) {
+  // A line's `service` names the shop's order that it belongs to. `covered` means that the order's price includes it.
   /** @param {(line: Values) => unknown} belongs @param {string} meaning */
   const part = (belongs, meaning) => items.some(belongs) && [totalOf(items.filter(belongs), currency), quiet(meaning)];
   return [
@@ -127,7 +128,7 @@ function summary({ amount, currency, closed, items, traffic_pool: pool }) {
 /** @param {string} owner @returns {Map<string, string>} by id */
 const readTitles = (owner) =>
   new Map(
-    Object.entries(TITLED).flatMap(([noun, id]) =>
+    Object.entries(ID_FIELDS_BY_LIST).flatMap(([noun, id]) =>
       (readAllPages(withQuery(`/v1/${noun}`, { owner }), TITLES_EVERY_MS).value ?? []).map((
         resource,
       ) => /** @type {[string, string]} */ ([resource[id], resource.title]))
@@ -139,6 +140,7 @@ function resourceOf(lines, title) {
   const [{ resource_id: id, name, kind }] = lines;
   /** @param {string} text @param {string} href */
   const link = (text, href) => h("a", { class: "link wraps", href }, text);
+  // The kind `credit` also has the charges that staff enter by hand, with a positive amount.
   if (kind === "credit") return lines[0].amount.startsWith("-") ? "Credit" : "Charge";
   if (kind === "booking") return link("GPU booking", withQuery("/console/gpus", { booking: id }));
   if (kind === "machine") return link(name, `/console/machines/${id}`);
@@ -168,19 +170,18 @@ function priceOf({ kind, price, currency, unit, per, cap }) {
 /** @param {Values} line @param {Values} account */
 function invoiceOf({ service, covered }, { reference }) {
   if (!service) return "Not invoiced";
-  return covered ? `Covered by ${service}` : service === reference ? `Usage of ${service}` : `Extra on ${service}`;
+  if (covered) return `Covered by ${service}`;
+  return service === reference ? `Usage of ${service}` : `Extra on ${service}`;
 }
 
 /** Each thing has a row with its sum, and below it a row for each price.
  * @param {Values} account @param {Values} costs @param {Map<string, string>} titles */
 function charges(account, { items, currency }, titles) {
   const lines = /** @type {Values[]} */ (items);
-  const groups = [
-    ...Map.groupBy(
-      lines,
-      ({ resource_id, kind, amount }) => kind === "credit" ? `credit ${amount.startsWith("-")}` : resource_id,
-    ),
-  ];
+  /** All credits form one group, and all charges that staff have entered form another. @param {Values} line */
+  const groupKey = ({ resource_id, kind, amount }) =>
+    kind === "credit" ? `credit ${amount.startsWith("-")}` : resource_id;
+  const groups = [...Map.groupBy(lines, groupKey)];
   const rows = groups.slice(0, RESOURCES_MAX).flatMap(([id, group]) => [
     { key: `of ${id}`, group },
     ...group.map((line, index) => ({ ...line, key: `${index} ${id}` })),

@@ -14,7 +14,7 @@ import { clock, exactDuration, exactSize } from "./words.js";
 /** @typedef {Record<string, any>} Values */
 
 export const ADMIN = { needs: "admin", unscoped: true };
-// The API's limit for the name of who signs in.
+// The API's limit for the length of `person`, the name under which staff sign in to a customer's portal.
 const PERSON_MAX = 100;
 const HOUR_MS = 3_600_000, DAY_MS = 24 * HOUR_MS;
 /** @type {Record<string, string>} */
@@ -31,6 +31,7 @@ export const QUOTAS = {
   floating: "Floating IPs",
   ports: "Forwarded ports",
 };
+const NEW_ACCOUNT_QUOTAS = { instances: 10, gpus: 0, snapshots: 0, backups: 0, networks: 0, floating: 0, ports: 0 };
 /** @type {Record<string, string>} */
 export const BOOKING_LIMITS = { ahead_ms: "May book GPUs ahead", length_ms: "Longest GPU booking" };
 
@@ -47,36 +48,40 @@ export const customerPath = (name) => `/v1/customers/${encodeURIComponent(name)}
 /** @param {Values} named an account, or a thing that it holds @returns {string} */
 export const titleOf = ({ title, name }) => title || name;
 
-/** @param {Values | null} account null: a new one */
+/** @param {string} name of a quota */
+const isSize = (name) => name.endsWith("_bytes");
+
+/** A quota as one types it, or "" for no limit. @param {string} name @param {number | null} limit */
+const quotaText = (name, limit) => limit === null ? "" : limit && isSize(name) ? exactSize(limit) : String(limit);
+
+/** Null is no limit. @param {string} text */
+const parseBookingLimit_ms = (text) => text === "unlimited" ? null : text === "0" ? 0 : parseDuration_ms(text);
+
+/** Edit a customer's title, quotas, booking limits and plans. @param {Values | null} account null: a new one */
 export function termsDialog(account) {
-  const names = Object.keys(QUOTAS), isSize = (/** @type {string} */ name) => name.endsWith("_bytes");
-  /** @param {string} name @param {number | null} limit */
-  const text = (name, limit) => limit === null ? "" : limit && isSize(name) ? exactSize(limit) : String(limit);
-  /** @type {Values} */ const before = account?.quotas ??
-    { instances: 10, gpus: 0, snapshots: 0, backups: 0, networks: 0, floating: 0, ports: 0 };
+  const quotaNames = Object.keys(QUOTAS);
+  /** @type {Values} */ const initialQuotas = account?.quotas ?? NEW_ACCOUNT_QUOTAS;
   /** @type {Values} */ const values = Object.fromEntries(
-    names.map((name) => [name, text(name, before[name] ?? null)]),
+    quotaNames.map((name) => [name, quotaText(name, initialQuotas[name] ?? null)]),
   );
-  /** @type {Values} */ const chosen = Object.fromEntries(
+  /** @type {Values} */ const tickedPlans = Object.fromEntries(
     (account?.plans ?? []).map((/** @type {string} */ plan) => [plan, true]),
   );
   values.name = account?.name ?? "";
   values.title = account?.title ?? "";
-  const limitNames = Object.keys(BOOKING_LIMITS);
-  for (const name of limitNames) values[name] = "";
+  const bookingLimitNames = Object.keys(BOOKING_LIMITS);
+  for (const name of bookingLimitNames) values[name] = "";
   // An empty field sends nothing, so that a default stays a default.
-  const typedLimits = () => limitNames.filter((name) => values[name].trim());
-  /** @param {string} text */
-  const limitOf = (text) => text === "unlimited" ? null : text === "0" ? 0 : parseDuration_ms(text);
+  const typedLimits = () => bookingLimitNames.filter((name) => values[name].trim());
   /** @param {string} name */
   const limitNow = (name) => account ? limitText(account.booking_limits[name]) || "unlimited" : "the default";
   const body = () => ({
     title: values.title.trim(),
-    plans: Object.keys(chosen).filter((plan) => chosen[plan]),
+    plans: Object.keys(tickedPlans).filter((plan) => tickedPlans[plan]),
     quotas: Object.fromEntries(
-      names.map((name) => [name, (isSize(name) ? parseBytes : parseInteger)(values[name]) ?? null]),
+      quotaNames.map((name) => [name, (isSize(name) ? parseBytes : parseInteger)(values[name]) ?? null]),
     ),
-    booking_limits: Object.fromEntries(typedLimits().map((name) => [name, limitOf(values[name].trim())])),
+    booking_limits: Object.fromEntries(typedLimits().map((name) => [name, parseBookingLimit_ms(values[name].trim())])),
   });
   formDialog(account ? `Change ${titleOf(account)}` : "Add a customer", {
     button: account ? "Save" : "Add",
@@ -84,9 +89,9 @@ export function termsDialog(account) {
       !account && field("Name", values, "name", { placeholder: "A short id that never changes, e.g. acme" }),
       field("Title", values, "title", { placeholder: "The company or person, e.g. Acme Ltd" }),
       h("h3", null, "Quotas"),
-      fieldRow(...names.map((name) => field(QUOTAS[name], values, name, { placeholder: "No limit" }))),
+      fieldRow(...quotaNames.map((name) => field(QUOTAS[name], values, name, { placeholder: "No limit" }))),
       fieldRow(
-        ...limitNames.map((name) =>
+        ...bookingLimitNames.map((name) =>
           field(BOOKING_LIMITS[name], values, name, { placeholder: `e.g. 7d; empty: ${limitNow(name)}` })
         ),
       ),
@@ -94,7 +99,7 @@ export function termsDialog(account) {
         "div",
         null,
         readSalesPlans().value?.items.map((/** @type {Values} */ plan) =>
-          checkbox(`May order ${plan.name}${plan.title && ` (${plan.title})`}`, chosen, plan.name)
+          checkbox(`May order ${plan.name}${plan.title && ` (${plan.title})`}`, tickedPlans, plan.name)
         ),
       ),
       quiet("Lowering a quota stops and deletes nothing. It only prevents new orders."),
@@ -102,7 +107,9 @@ export function termsDialog(account) {
     isReady: () => values.name.trim() !== "",
     command() {
       const { title, plans, quotas } = body();
-      const limits = names.map((name) => `${name.replace("_bytes", "")}=${text(name, quotas[name]) || "unlimited"}`);
+      const limits = quotaNames.map((name) =>
+        `${name.replace("_bytes", "")}=${quotaText(name, quotas[name]) || "unlimited"}`
+      );
       return shellLine([
         ...["better-compute", "customers", account ? "set" : "add", values.name.trim() || "NAME"],
         ...["--plans", plans.join() || "none", "--quota", limits.join()],

@@ -1,5 +1,6 @@
 // @ts-check
-/** The provider's customers, and one of them. The URL names it in its query, because names have case and dots. */
+/** The list of customers, and the page of one customer. Its name is in the URL's query, not in the path, because a name
+ * may have capitals and dots. */
 import { read } from "./api.js";
 import { firewallsView, keysView, spreadView } from "./customer_access.js";
 import { overviewView, pendingChanges, quotasView, quotaUseText } from "./customer_account.js";

@@ -82,7 +82,7 @@ const affectedCustomersPanel = (vms) =>
 
 /** @param {Host} host @param {Detail[]} vms @param {Detail[]} copies that recoveries have left behind */
 function recoveryStepsPanel(host, vms, copies) {
-  const { node_id, lost } = host, local = vms.filter(({ pool }) => !pool), pooled = vms.length - local.length;
+  const { node_id, lost } = host, local = vms.filter(({ pool }) => !pool), pooledCount = vms.length - local.length;
   const done = badge("good", "Done");
   return panel(
     "If the host is dead",
@@ -105,8 +105,8 @@ function recoveryStepsPanel(host, vms, copies) {
         local.length > 0 &&
         `VMs with local disks: ${number(local.length)}. Each is recreated on another host from its newest backup, ` +
           "or empty if it has none. You see first what each one loses. ",
-        pooled > 0 && [
-          `VMs in a storage pool, which need no recovery: ${number(pooled)}. `,
+        pooledCount > 0 && [
+          `VMs in a storage pool, which need no recovery: ${number(pooledCount)}. `,
           isAllowed({ unscoped: true }) && h("a", { class: "link", href: "/console/storage" }, "Follow their failover"),
         ],
         !vms.length && "No VM is left to recover.",

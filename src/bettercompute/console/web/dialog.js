@@ -11,7 +11,7 @@ let shown = null;
 
 /** @param {string} title @param {() => any} content it is drawn again after each change */
 export function openDialog(title, content) {
-  // A menu closes with the dialog's opening, and what is in it can no longer take the focus.
+  // The opener gets the focus back later. A menu closes when the dialog opens, so its button stands in for its item.
   const menu = document.activeElement?.closest("[popover]");
   const opener = menu ? document.querySelector(`[popovertarget="${menu.id}"]`) : document.activeElement;
   shown = { title, content, opener: shown?.opener ?? opener };
@@ -22,7 +22,7 @@ export function closeDialog() {
   const opener = shown?.opener;
   shown = null;
   draw();
-  // After the drawing: behind a dialog nothing takes the focus.
+  // An element behind a modal dialog cannot take the focus, so this waits until the drawing has removed the dialog.
   queueMicrotask(() => opener?.focus());
 }
 
@@ -71,6 +71,7 @@ export const sidePanel = (key, title, close, ...content) =>
 /** A dialog that changes something. It closes when `submit` succeeds, and says why if it throws.
  * @param {string} title @param {Form} form */
 export function formDialog(title, form) {
+  // If `submit` has opened another dialog, such as `showOnce`, that one stays open.
   const view = formView(form, () => shown?.content === view && closeDialog());
   openDialog(title, view);
 }
@@ -83,7 +84,8 @@ export function formView({ button, content, submit, isReady = () => true, comman
   async function onsubmit(event) {
     event.preventDefault();
     if (isBusy) return;
-    [isBusy, error] = [true, ""];
+    isBusy = true;
+    error = "";
     draw();
     try {
       await submit(key);
@@ -107,14 +109,14 @@ export function formView({ button, content, submit, isReady = () => true, comman
     queueMicrotask(() => target.form.querySelectorAll(".copyable code").forEach(copy));
   }
   const buttonText = () => typeof button === "string" ? button : button();
-  const mounted = (/** @type {Element} */ element) => element.scrollIntoView({ block: "nearest" });
+  const scrollIntoView = (/** @type {Element} */ element) => element.scrollIntoView({ block: "nearest" });
   return () =>
     h(
       "form",
       { onsubmit, oninput, "data-draft": isDraft },
       content(),
-      isCommandShown && command && h("div", { key: "command", mounted }, commandView(command)),
-      error && h("p", { key: "error", role: "alert", mounted }, withCode(error)),
+      isCommandShown && command && h("div", { key: "command", mounted: scrollIntoView }, commandView(command)),
+      error && h("p", { key: "error", role: "alert", mounted: scrollIntoView }, withCode(error)),
       h(
         "div",
         { key: "buttons", class: "buttons" },

@@ -21,25 +21,34 @@ const lastProps = new WeakMap();
 export function render(parent, ...wanted) {
   // What is left out keeps its place as an empty text, so that its siblings do not shift when it appears.
   const list = wanted.flat(9).map((item) => item === false ? "" : item ?? "");
-  const keys = new Set(list.map((item) => item.props?.key)), keyed = new Map();
-  for (const child of [...parent.children].filter(hasKey)) {
-    const key = lastProps.get(child)?.key;
-    if (keys.has(key)) keyed.set(key, child);
-    else child.remove();
-  }
+  const keyed = pruneKeyedChildren(parent, new Set(list.map((item) => item.props?.key)));
+  // This list is live: each removal and insertion below shifts it.
   const children = parent.childNodes;
   list.forEach((item, index) => {
     const key = item.props?.key, kept = keyed.get(key);
     keyed.delete(key);
-    // Moving an element would lose its focus and scroll, so what stands in its way goes.
+    // Moving a kept element would lose its focus and scroll, so the nodes without a key before it are removed instead.
     while (kept && !hasKey(children[index])) children[index].remove();
-    const old = key === undefined && !hasKey(children[index]) ? children[index] : kept;
+    const matchesByPosition = key === undefined && !hasKey(children[index]);
+    const old = matchesByPosition ? children[index] : kept;
     const node = typeof item === "object" ? updateElement(item, old) : updateText(String(item), old);
     if (old !== node) old?.remove();
     if (children[index] !== node) parent.insertBefore(node, children[index] ?? null);
     if (old !== node) item.props?.mounted?.(node);
   });
   while (children.length > list.length) parent.lastChild?.remove();
+}
+
+/** Remove the children whose keys are no longer wanted, and return the other keyed ones by key.
+ * @param {Element} parent @param {Set<any>} wantedKeys */
+function pruneKeyedChildren(parent, wantedKeys) {
+  const kept = new Map();
+  for (const child of [...parent.children].filter(hasKey)) {
+    const key = lastProps.get(child)?.key;
+    if (wantedKeys.has(key)) kept.set(key, child);
+    else child.remove();
+  }
+  return kept;
 }
 
 /** @param {Node} node */
@@ -70,7 +79,7 @@ function updateElement({ tag, props, children }, old) {
   }
   lastProps.set(node, props);
   if (!props.keepChildren) render(node, children);
-  // After the children: a choice has its value only once its options are there.
+  // These are set after the children, because a `select` takes a value only once it has that option.
   for (const name of ["value", "checked", "indeterminate"]) {
     if (name in props && node[name] !== props[name]) node[name] = props[name];
   }

@@ -6,12 +6,13 @@ import { h } from "./dom.js";
 import { nodeLink, nodeLinks, readAllPages, stateDot, withCode, withQuery } from "./lists.js";
 import { counted, countWithVerb, number } from "./words.js";
 
-/** @typedef {{node_id: string, about: string}} Affected */
+/** A node that a check names. `about`: what it has found there, such as an instance's name.
+ * @typedef {{node_id: string, about: string}} Affected */
 /** @typedef {{name: string, level: string, sentence: string, cure: string, nodes: Affected[]}} Check */
 /** One line that needs attention. `check`: the check of `/v1/doctor` that reports the same problem.
  * @typedef {{level: string, text: any, detail?: any, href: string, action: string, check?: string}} Trouble */
 
-const OF_A_KIND_MAX = 5, AFFECTED_MAX = 3;
+const LINES_PER_KIND_MAX = 5, AFFECTED_MAX = 3;
 /** The doctor's checks that `troubles` already reports, object by object. */
 export const CHECKS_IN_TROUBLES = [
   "instances.failed",
@@ -36,7 +37,7 @@ const VIEWS_BY_CHECK = {
   "instances.mac-addresses": "networks",
   webhooks: "settings?tab=webhooks",
 };
-/** The checks that name each host with its first instance. */
+/** The checks whose `about` begins with the name of an instance on that host, and may end in "and 3 more". */
 const INSTANCE_CHECKS = /^(instances\.(?!mac-addresses)|backups\.overdue)/;
 
 /** @param {string} check @returns {{href: string, action: string} | null} */
@@ -68,7 +69,7 @@ export function affectedLine(check, affected) {
     : [h("a", { class: "link", href }, node_id), about && [": ", withCode(about)]];
 }
 
-/** A finding about one object leads to that, and others to their view or to Health.
+/** A check that names one node links to what is affected there. Other checks link to their view, or else to Health.
  * @param {Check} check @returns {Trouble} */
 export function checkTrouble({ name, level, sentence, nodes }) {
   const place = nodes.length === 1 ? { href: affectedUrl(name, nodes[0]), action: "Open" } : fixLinkOf(name);
@@ -86,8 +87,8 @@ export function checkTrouble({ name, level, sentence, nodes }) {
 /** A line for each of the first objects, and one for the rest.
  * @template Item @param {Item[]} items @param {(item: Item) => Trouble} line
  * @param {string} kind @param {string} href of their list @returns {Trouble[]} */
-function firstLines(items, line, kind, href, hasMore = items.length > OF_A_KIND_MAX) {
-  const lines = items.slice(0, OF_A_KIND_MAX).map(line);
+function firstLines(items, line, kind, href, hasMore = items.length > LINES_PER_KIND_MAX) {
+  const lines = items.slice(0, LINES_PER_KIND_MAX).map(line);
   return hasMore && lines.length
     ? [...lines, { ...lines[0], text: `More ${kind}`, detail: null, href, action: "Show all" }]
     : lines;
@@ -119,7 +120,7 @@ function brokenInstances(state, count) {
   if (!count) return [];
   const href = instancesUrl(`state=${state}`), common = { level: "failed", check: `instances.${state}` };
   /** @type {any[] | undefined} */
-  const items = read(`/v1/instances?state=${state}&limit=${OF_A_KIND_MAX}`).value?.items;
+  const items = read(`/v1/instances?state=${state}&limit=${LINES_PER_KIND_MAX}`).value?.items;
   if (!items) return [{ ...common, text: `${counted(count, "instance")} ${state}`, href, action: "Show all" }];
   const line = (/** @type {any} */ vm) => ({
     ...common,
@@ -127,7 +128,7 @@ function brokenInstances(state, count) {
     href: `/console/instances/${vm.instance_id}`,
     action: "Open the instance",
   });
-  return firstLines(items, line, `${state} instances (${number(count)} in all)`, href, count > OF_A_KIND_MAX);
+  return firstLines(items, line, `${state} instances (${number(count)} in all)`, href, count > LINES_PER_KIND_MAX);
 }
 
 /** @returns {Trouble[]} */
@@ -140,7 +141,7 @@ function blockedChanges() {
   const line = (/** @type {any} */ change) => ({
     ...common,
     text: `A paid change of ${nameOf(change)} is blocked`,
-    // The rest is the fix on the command line.
+    // The message is "problem: fix". The fix is a command line, so only the problem is shown.
     detail: withCode(change.message.split(": ")[0]),
     href: `/console/instances/${change.instance_id}`,
     action: "Open the instance",
@@ -148,7 +149,7 @@ function blockedChanges() {
   return firstLines((value ?? []).filter(({ state }) => state === "blocked"), line, "blocked paid changes", href);
 }
 
-/** The lists of the overview's `troubles`. `text` gets a name, and `kind` is for the line about the rest.
+/** How to show each list of names in `troubles` of `/v1/overview`. `kind` completes the last line, "More ...".
  * @type {Record<string, {level: string, check?: string, view: string, text: (name: string) => string, kind: string}>} */
 const TROUBLE_LISTS = {
   hosts_offline: {
@@ -190,21 +191,22 @@ function troublesOfList(list, names = []) {
   const { level, check, view, text, kind } = TROUBLE_LISTS[list];
   const hrefOf = (/** @type {string} */ name) => view === "customers" ? customerUrl(name) : `/console/${view}/${name}`;
   const action = `Open the ${{ nodes: "host", machines: "machine" }[view] ?? "customer"}`;
-  const lines = names.slice(0, OF_A_KIND_MAX).map((name) => ({
+  const lines = names.slice(0, LINES_PER_KIND_MAX).map((name) => ({
     level,
     check,
     text: text(name),
     href: hrefOf(name),
     action,
   }));
-  const rest = names.slice(OF_A_KIND_MAX);
+  const rest = names.slice(LINES_PER_KIND_MAX);
   if (!rest.length) return lines;
-  // No list can be narrowed to these, so the line names them.
+  // No page has a filter that finds exactly these, so the line itself links to each of them.
   const detail = nodeLinks(rest, (name) => h("a", { class: "link", href: hrefOf(name) }, name), rest.length);
   return [...lines, { level, check, text: `More ${kind}`, detail, href: `/console/${view}`, action: `Go to ${view}` }];
 }
 
-/** All that the API names object by object. @returns {Trouble[]} */
+/** The lines about single hosts, machines, customers and instances, and about approvals and offline nodes.
+ * @returns {Trouble[]} */
 export function troubles() {
   const counts = read("/v1/overview").value, approvals = read("/v1/approvals").value?.length ?? 0;
   if (!counts) return [];
@@ -219,7 +221,8 @@ export function troubles() {
     const text = `${countWithVerb(approvals, "run")} waiting for approval`;
     lines.push({ level: "warning", text, href: "/console/approvals", action: "Review" });
   }
-  if (nodes_away > (named.hosts_offline?.length ?? 0)) {
+  const hasUnlistedOfflineNodes = nodes_away > (named.hosts_offline?.length ?? 0);
+  if (hasUnlistedOfflineNodes) {
     lines.push({
       level: "warning",
       text: `${number(nodes_away)} of ${counted(nodes, "node")} ${nodes_away === 1 ? "is" : "are"} offline`,

@@ -59,7 +59,8 @@ export const previewFirewall = async (firewall, body) =>
  * @param {Options & {button: string, content: () => any, body: () => any, preview: (body: any) => Promise<Change[]>, submit: (body: any, key: string) => Promise<unknown>}} form */
 export function inboundDialog(title, { button, content, body, preview, submit, command }) {
   const effects = new Preview(body, async (request) => ({ changes: request ? await preview(request) : null }));
-  /** By the warning's sentence, so that another warning needs another tick. @type {Values} */ const accepted = {};
+  /** The ticked warnings, by their sentences: a warning whose text changes must be ticked again. @type {Values} */
+  const accepted = {};
   formDialog(title, {
     button,
     content() {
@@ -92,7 +93,7 @@ function warningsOf(changes) {
   /** @param {(change: Change) => boolean} test */
   const names = (test) => listed(changes.filter(test).map(({ name }) => name));
   const lockedOut = names((change) => change.closes_ssh), exposed = names((change) => change.opens_everything);
-  const closing = {
+  const closingSsh = {
     sentence: `This closes port 22 of ${lockedOut}. Nobody can log in by SSH from the internet afterwards.`,
     consent: "Close SSH anyway",
   };
@@ -105,7 +106,7 @@ function warningsOf(changes) {
     sentence: `This closes port 3389 of ${desktops}. Nobody can log in by Remote Desktop from the internet afterwards.`,
     consent: "Close Remote Desktop anyway",
   };
-  return [...lockedOut ? [closing] : [], ...desktops ? [closingRdp] : [], ...exposed ? [opening] : []];
+  return [...lockedOut ? [closingSsh] : [], ...desktops ? [closingRdp] : [], ...exposed ? [opening] : []];
 }
 
 /** Instances with the same change are shown together. @param {Change[]} changes */
@@ -139,8 +140,9 @@ function groupView(group) {
   );
 }
 
-/** To the API, no rules mean "all open" at a public address. Here they mean "all closed", as in a named firewall, so
- * that adding a rule never closes a port and removing one never opens any.
+/** An instance's own rules, as the editor shows them. At a public address, the API writes "all open" as no rules, and
+ * "all closed" as only `icmp`. In the editor no rules mean "all closed", as in a named firewall, so that adding a rule
+ * never closes a port and removing one never opens any.
  * @param {Values} instance @returns {string[]} */
 export function ownRules({ allow, inbound }) {
   if (!inbound.public) return allow;
@@ -150,7 +152,7 @@ export function ownRules({ allow, inbound }) {
 /** The reverse of `ownRules`. @param {Values} instance @param {string[]} rules */
 function allowOf({ inbound }, rules) {
   if (!inbound.public) return rules;
-  // A host does not track the connections of an instance without rules, and so does not limit them.
+  // No rules are better than the rule `all`: the host then neither tracks nor limits the instance's connections.
   if (rules.join() === "all") return [];
   return rules.length ? rules : ["icmp"];
 }
@@ -177,16 +179,16 @@ export function ownRulesDialog(instance, { command } = {}) {
 /** `without`: a firewall to remove. The dialog then offers no other choice.
  * @param {Values} instance @param {Options & {without?: Values}} [options] */
 export function chooseFirewallsDialog(instance, { command, without } = {}) {
-  const attached = firewallIds(instance), values = { opens: false };
+  const attached = firewallIds(instance), values = { removesRules: false };
   /** @type {Values} */ const ticked = Object.fromEntries(attached.map((id) => [id, id !== without?.firewall_id]));
   const chosen = () => Object.keys(ticked).filter((id) => ticked[id]);
-  const losesLast = () => attached.length > 0 && chosen().length === 0;
+  const losesLastFirewall = () => attached.length > 0 && chosen().length === 0;
   const ownRulesChoice = () =>
-    losesLast() && h(
+    losesLastFirewall() && h(
       "div",
       null,
       h("p", null, `Without a firewall, ${wording.nameOf(instance)} keeps the current rules as its own.`),
-      checkbox("Remove these rules too", values, "opens"),
+      checkbox("Remove these rules too", values, "removesRules"),
     );
   inboundDialog(
     without
@@ -216,7 +218,7 @@ export function chooseFirewallsDialog(instance, { command, without } = {}) {
       },
       body() {
         if (chosen().join() === attached.join()) return null;
-        return { firewalls: chosen(), ...losesLast() && values.opens && { allow: [] } };
+        return { firewalls: chosen(), ...losesLastFirewall() && values.removesRules && { allow: [] } };
       },
       preview: (body) => previewInstance(instance, body),
       submit: (body, key) => changeInstance(instance, body, key),

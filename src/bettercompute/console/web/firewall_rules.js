@@ -5,19 +5,23 @@ import { draw } from "./frame.js";
 import { splitList } from "./inputs.js";
 import { quiet, table } from "./lists.js";
 
-/** What may come in, as the API answers it.
+/** What may come in, as the API answers it. `open`: what is open, as rules. `published`: those of them that are open
+ * only because a port is forwarded. `public`: it has a public address. `everything`: all TCP ports are open.
  * @typedef {{open: string[], published: string[], public: boolean, everything: boolean, ssh: string}} Inbound */
 /** @typedef {{rule: string, description: string}} Rule */
 /** A line of the editor, as typed. It stands for one rule for each of its ports and sources.
  * @typedef {{protocol: string, ports: string, sources: string, description: string}} Row */
 
 const PORT_MAX = 65_535, BRIEF_RULES_MAX = 6;
+const ADDRESS_OR_PREFIX = /^[\d.]+(\/\d+)?$|^[\da-f.]*:[\da-f:.]+(\/\d+)?$/;
+const FIREWALL_MEMBERS = /^firewall[46]?:[a-z\d-]+$/;
 /** @type {Record<string, string>} */
 const PROTOCOLS = { tcp: "TCP", udp: "UDP", icmp: "ICMP", all: "Any" };
 /** @type {Record<string, string>} */
 export const PRESETS = { SSH: "tcp/22", HTTP: "tcp/80", HTTPS: "tcp/443", RDP: "tcp/3389" };
 
-/** @param {string} rule */
+/** Split `tcp/80-90@203.0.113.7/32` into the service `tcp/80-90`, its parts, and the source `203.0.113.7`.
+ * `first` and `last` are the ends of the port range. An empty source is anywhere. @param {string} rule */
 function partsOf(rule) {
   const [service, source = ""] = rule.replace(/^out:/, "").split("@");
   // A protocol's number and an ICMP type count as part of the protocol.
@@ -82,8 +86,7 @@ export const rulesOf = (rows) =>
   rows.flatMap(({ protocol, ports, sources, description }) => {
     const services = hasPorts(protocol) ? portsOf(ports).map((range) => protocol + (range && `/${range}`)) : [protocol];
     const senders = splitList(sources.toLowerCase()).map((source) => {
-      if (/^[\d.]+(\/\d+)?$|^[\da-f.]*:[\da-f:.]+(\/\d+)?$/.test(source)) return `@${source}`;
-      if (/^firewall[46]?:[a-z\d-]+$/.test(source)) return `@${source}`;
+      if (ADDRESS_OR_PREFIX.test(source) || FIREWALL_MEMBERS.test(source)) return `@${source}`;
       const fix = "Write 203.0.113.7, 203.0.113.0/24 or firewall:NAME, or leave it empty.";
       throw new Error(`"${source}" is not an IP address. ${fix}`);
     });
@@ -199,15 +202,15 @@ function rowEditor(rows, row, descriptions, peersHeading) {
     rows.splice(rows.indexOf(row), 1);
     draw();
   }
-  const mounted = (/** @type {Element} */ line) =>
+  const focusEmptyPorts = (/** @type {Element} */ line) =>
     hasPorts(row.protocol) && !row.ports && line.querySelector("input")?.focus();
   const protocols = [...new Set([...Object.keys(PROTOCOLS), row.protocol])];
-  const unused = { disabled: true, value: row.protocol === "all" ? "all" : "" };
+  const withoutPorts = { disabled: true, value: row.protocol === "all" ? "all" : "" };
   return h(
     "div",
-    { key: row, class: "rule", role: "group", "aria-label": name, mounted },
+    { key: row, class: "rule", role: "group", "aria-label": name, mounted: focusEmptyPorts },
     control("Protocol", "protocol", {}, protocols.map((value) => h("option", { value }, nameOf(value)))),
-    control("Ports", "ports", hasPorts(row.protocol) ? { placeholder: "e.g. 8080" } : unused),
+    control("Ports", "ports", hasPorts(row.protocol) ? { placeholder: "e.g. 8080" } : withoutPorts),
     control(peersHeading, "sources", { placeholder: "Anywhere" }),
     descriptions && control("Description", "description", { placeholder: "Optional" }),
     h("button", { type: "button", "aria-label": `Remove ${name.toLowerCase()}`, onclick: remove }, "×"),

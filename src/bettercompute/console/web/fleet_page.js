@@ -19,9 +19,9 @@ const RECENT_SEARCHES_KEY = "better-compute.texts";
 
 let mapCaption = "";
 
-/** What is found by the text, counted once for each change.
+/** The last search's result. It is computed again when `key` changes: the fleet, the grouping or the search text.
  * @type {{key: string, problem: string, found: FleetNode[], offline: FleetNode[], withCondition: FleetNode[], unknown: string[], outages: ReturnType<typeof outagesOf>}} */
-let result = { key: "", problem: "", found: [], offline: [], withCondition: [], unknown: [], outages: [] };
+let lastSearch = { key: "", problem: "", found: [], offline: [], withCondition: [], unknown: [], outages: [] };
 
 const isNode = (/** @type {string} */ name) => fleet.nodes.has(name);
 
@@ -34,21 +34,22 @@ function groupKeys() {
 /** @param {string} text */
 function search(text) {
   const key = `${fleet.version} ${groupKeys()} ${text}`;
-  if (key === result.key) return result;
+  if (key === lastSearch.key) return lastSearch;
   const wanted = parse(text, isNode), all = [...fleet.nodes.values()];
   const problem = unsupportedKeyError(wanted.requirements, { columns: NODE_COLUMNS, labelled: fleet.nodes });
   const found = problem ? [] : text.trim() ? all.filter((node) => matchesSearch(node, wanted)) : all;
   const offline = found.filter((node) => OFFLINE_STATES.has(node.state)).sort((a, b) => b.since_ms - a.since_ms);
   const unknown = [...wanted.names ?? []].filter((name) => !isNode(name));
   const withCondition = found.filter(hasCondition);
-  return result = { key, problem, found, offline, withCondition, unknown, outages: outagesOf(offline, found) };
+  return lastSearch = { key, problem, found, offline, withCondition, unknown, outages: outagesOf(offline, found) };
 }
 
 /** The three largest outages: blocks of the map in which three or more nodes, and at least half, are offline.
  * @param {FleetNode[]} offline @param {FleetNode[]} all */
 function outagesOf(offline, all) {
   const [band, block] = groupKeys();
-  const blockSelector = (/** @type {FleetNode} */ node) => `${groupOf(node, band)[1]},${groupOf(node, block)[1]}`;
+  /** The search text that finds a node's block, such as `site=fra,rack=7`. @param {FleetNode} node */
+  const blockSelector = (node) => `${groupOf(node, band)[1]},${groupOf(node, block)[1]}`;
   /** @type {Map<string, number>} */ const sizes = new Map();
   for (const node of all) sizes.set(blockSelector(node), (sizes.get(blockSelector(node)) ?? 0) + 1);
   return [...Map.groupBy(offline, blockSelector)].map(([text, nodes]) => ({ text, nodes, size: sizes.get(text) ?? 0 }))
@@ -57,13 +58,13 @@ function outagesOf(offline, all) {
 }
 
 export function fleetPage() {
-  const text = urlParam("find"), { found, offline, withCondition, unknown, outages: groups } = search(text);
+  const text = urlParam("find"), { found, offline, withCondition, unknown, outages } = search(text);
   if (!fleet.isRead) return [pageHead("Fleet"), loadingOrError({ failure: null })];
   const hasMap = fleet.nodes.size >= MAP_NODES_MIN, { items } = hosts.watch();
   const foundHosts = found.flatMap(({ id }) => items.get(id) ?? []);
   const lines = [
-    ...groups.map(outageLine),
-    otherOfflineLine(text, offline, groups),
+    ...outages.map(outageLine),
+    otherOfflineLine(text, offline, outages),
     conditionLine(text, withCondition),
     failedChecksLine(foundHosts),
     ...closedHostLines(foundHosts),
@@ -75,7 +76,7 @@ export function fleetPage() {
   }
   return [
     pageHead("Fleet", { lead: headline(text, found, offline), actions: [searchBox(text), add] }),
-    searchError(result.problem),
+    searchError(lastSearch.problem),
     unknown.length > 0 && quiet(`Not in the fleet: ${listed(unknown)}`),
     lines.length > 0 &&
     notice(offline.length ? "bad" : "warn", lines.map((line) => h("p", { class: "finding-line" }, line))),
@@ -136,7 +137,8 @@ const findLink = (find, words) => h("a", { class: "link wraps", href: withQuery(
 const since = (since_ms, words = "since") =>
   h("span", { class: "quiet", title: utc(since_ms) }, ` ${words} ${clock(since_ms)}`);
 
-/** @param {{text: string, nodes: FleetNode[], size: number}} group */
+/** It shows `site=fra,rack=7` as "fra · 7", with the median time at which the nodes went offline.
+ * @param {{text: string, nodes: FleetNode[], size: number}} outage */
 const outageLine = ({ text, nodes, size }) => [
   stateDot(nodes[0].state),
   findLink(text, text.replaceAll(/[^,=]+=/g, "").replace(",", " · ")),
@@ -144,15 +146,15 @@ const outageLine = ({ text, nodes, size }) => [
   since(nodes[Math.floor(nodes.length / 2)].since_ms),
 ];
 
-/** @param {string} text @param {FleetNode[]} offline @param {ReturnType<typeof outagesOf>} groups */
-function otherOfflineLine(text, offline, groups) {
-  const inOutages = new Set(groups.flatMap((outage) => outage.nodes)),
+/** @param {string} text @param {FleetNode[]} offline @param {ReturnType<typeof outagesOf>} outages */
+function otherOfflineLine(text, offline, outages) {
+  const inOutages = new Set(outages.flatMap((outage) => outage.nodes)),
     others = offline.filter((node) => !inOutages.has(node));
   if (!others.length) return null;
   const [{ id, state, since_ms }] = others;
   if (others.length === 1) return [stateDot(state), nodeLink(id), " is offline", since(since_ms)];
   const find = [text.trim(), "state in (disconnected,unreachable)"].filter(Boolean).join(",");
-  const link = findLink(find, counted(others.length, groups.length ? "other node" : "node"));
+  const link = findLink(find, counted(others.length, outages.length ? "other node" : "node"));
   return [stateDot(state), link, " are offline,", since(since_ms, "the latest since")];
 }
 
@@ -178,7 +180,7 @@ let paintedKey = "";
 /** @param {string} text */
 function mapView(text) {
   queueMicrotask(() => paintMap(text));
-  const point = (/** @type {string} */ name) => {
+  const setCaption = (/** @type {string} */ name) => {
     if (name === mapCaption) return;
     mapCaption = name;
     draw();
@@ -192,15 +194,10 @@ function mapView(text) {
       "aria-label": `the nodes of the table, by ${groupKeys().join(" and ")}`,
       onmousemove: (/** @type {MouseEvent} */ event) => {
         const hit = mapLayout && hitTest(mapLayout, event.offsetX, event.offsetY);
-        point(
-          !hit
-            ? ""
-            : hit.node
-            ? [hit.node.id, hit.node.state, ...hit.node.conditions ?? []].join(", ")
-            : hit.block.name,
-        );
+        if (hit?.node) setCaption([hit.node.id, hit.node.state, ...hit.node.conditions ?? []].join(", "));
+        else setCaption(hit ? hit.block.name : "");
       },
-      onmouseleave: () => point(""),
+      onmouseleave: () => setCaption(""),
       onclick: (/** @type {MouseEvent} */ event) => {
         const hit = mapLayout && hitTest(mapLayout, event.offsetX, event.offsetY);
         if (hit?.node && (OFFLINE_STATES.has(hit.node.state) || hasCondition(hit.node))) {
@@ -218,9 +215,10 @@ function paintMap(text) {
   if (!canvas) return;
   const dark = matchMedia("(prefers-color-scheme: dark)").matches;
   const key = `${fleet.version} ${groupKeys()} ${text} ${innerWidth} ${innerHeight} ${dark} ${devicePixelRatio}`;
+  // A canvas without a height is new, as after a visit to another page, and is still blank.
   if (key === paintedKey && canvas.style.height) return;
   paintedKey = key;
   const wanted = parse(text, isNode);
   mapLayout = layout([...fleet.nodes.values()], groupKeys(), canvas.clientWidth, innerHeight * MAP_HEIGHT_SHARE);
-  paint(canvas, mapLayout, text.trim() ? (node) => !result.problem && matchesSearch(node, wanted) : null);
+  paint(canvas, mapLayout, text.trim() ? (node) => !lastSearch.problem && matchesSearch(node, wanted) : null);
 }

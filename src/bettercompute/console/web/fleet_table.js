@@ -20,7 +20,7 @@ const RUN_NODES_MAX = 20_000;
 const TOO_MANY = `A run from the console takes at most ${number(RUN_NODES_MAX)} nodes. ` +
   "Select fewer, or use the command line with --selector and --max-concurrency.";
 
-/** By the names that the URL has. A label's column has the label's key. */
+/** The columns' headings, by their names in the URL. A label's column has the label's key as its heading. */
 const TITLES = new Map(
   Object.entries({
     node: "Node",
@@ -35,9 +35,9 @@ const TITLES = new Map(
 );
 
 /** @type {Set<string>} */ const picked = new Set();
-/** The labels that most nodes have. @type {string[]} */ let labelColumns = [];
-let countedVersion = -1;
-/** Where a range begins. */ let lastPicked = "";
+/** @type {string[]} */ let labelColumns = [];
+let seenFleetVersion = -1;
+/** The node at which a range begins that is picked with Shift. */ let lastPicked = "";
 
 /** @param {FleetNode} node */
 const offlineRank = (node) => Number(OFFLINE_STATES.has(node.state));
@@ -45,6 +45,7 @@ const offlineRank = (node) => Number(OFFLINE_STATES.has(node.state));
 const table = new LongTable({
   label: "nodes",
   items: fleet.nodes,
+  // Offline nodes come first, the latest at the top, then nodes with a condition. Ties go by name.
   defaultOrder: (a, b) =>
     offlineRank(b) - offlineRank(a) || offlineRank(a) && b.since_ms - a.since_ms ||
     Number(hasCondition(b)) - Number(hasCondition(a)) ||
@@ -60,11 +61,15 @@ function columns() {
   return named.length ? named : ["site", "hardware", "system", ...labelColumns];
 }
 
+/** The keys of the three labels that most nodes have, without the built-in ones. */
 function commonLabels() {
-  /** @type {Map<Record<string, string>, number>} */ const sets = new Map();
-  for (const { labels } of fleet.nodes.values()) sets.set(labels, (sets.get(labels) ?? 0) + 1);
+  // Nodes with equal labels share one object, so each object's keys are walked only once.
+  /** @type {Map<Record<string, string>, number>} */ const nodeCountByLabels = new Map();
+  for (const { labels } of fleet.nodes.values()) {
+    nodeCountByLabels.set(labels, (nodeCountByLabels.get(labels) ?? 0) + 1);
+  }
   /** @type {Map<string, number>} */ const counts = new Map();
-  for (const [labels, nodes] of sets) {
+  for (const [labels, nodes] of nodeCountByLabels) {
     for (const key in labels) if (!key.startsWith("bc.dev/")) counts.set(key, (counts.get(key) ?? 0) + nodes);
   }
   return [...counts].sort((a, b) => b[1] - a[1] || (a[0] < b[0] ? -1 : 1)).slice(0, 3).map(([key]) => key);
@@ -87,9 +92,10 @@ function cell(node, column) {
 /** @param {string} text in the box @param {FleetNode[]} found by it */
 export function fleetTable(text, found) {
   const { version } = fleet;
-  if (version !== countedVersion) {
+  if (version !== seenFleetVersion) {
     for (const id of picked) if (!fleet.nodes.has(id)) picked.delete(id);
-    [labelColumns, countedVersion] = [commonLabels(), version];
+    labelColumns = commonLabels();
+    seenFleetVersion = version;
   }
   table.arrange(found, { text, version, isUsed: picked.size > 0 });
   const names = columns(), areAllPicked = found.length > 0 && found.every((node) => picked.has(node.id));
@@ -176,10 +182,10 @@ function cells(node, names) {
 /** Select or deselect a node. With `isRange`, do the same to all rows from the last picked one.
  * @param {string} id */
 function pick(id, isRange = false) {
-  const isPicked = !picked.has(id), ends = [lastPicked, id].map((end) => table.order.indexOf(end));
+  const shouldPick = !picked.has(id), ends = [lastPicked, id].map((end) => table.order.indexOf(end));
   const ids = isRange && !ends.includes(-1) ? table.order.slice(Math.min(...ends), Math.max(...ends) + 1) : [id];
   for (const rowId of ids) {
-    if (isPicked) picked.add(rowId);
+    if (shouldPick) picked.add(rowId);
     else picked.delete(rowId);
   }
   lastPicked = id;

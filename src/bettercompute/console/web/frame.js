@@ -53,7 +53,8 @@ export function setUrlParams(params) {
 
 /** What an action requires of a token. `needs`: the lowest role. `login`: the lowest login on nodes.
  * `unscoped`: no label scope, so no customer either. `selfService`: a customer needs self-service.
- * `evenIfSuspended`: a suspended customer may. `evenAtLimit`: one that only its spending limit has suspended may.
+ * `evenIfSuspended`: a suspended customer may do it too.
+ * `evenAtLimit`: a customer may do it if only its spending limit has suspended it.
  * @typedef {{needs?: string, login?: string, unscoped?: boolean, selfService?: boolean, evenIfSuspended?: boolean, evenAtLimit?: boolean}} Right */
 
 /** Why the token may not do this, or "". @param {Right} right */
@@ -61,9 +62,11 @@ export function whyForbidden(
   { needs = "viewer", login = "none", unscoped, selfService, evenIfSuspended, evenAtLimit },
 ) {
   const me = /** @type {Me} */ (frame.me);
-  const ignoresSuspension = evenIfSuspended || evenAtLimit && me.may_delete;
+  const isSuspendedOnlyByLimit = me.may_delete;
+  const ignoresSuspension = evenIfSuspended || evenAtLimit && isSuspendedOnlyByLimit;
   if (me.suspended && !ignoresSuspension && needs !== "viewer") return "Your account is suspended.";
   if (selfService && hasSelfService()) {
+    // Where staff need an admin or an unscoped token, a customer with self-service needs only the role operator.
     return whyForbidden({ needs: needs === "admin" ? "operator" : needs, evenIfSuspended, evenAtLimit });
   }
   if ((selfService || unscoped) && signedInCustomer()) {
@@ -86,7 +89,7 @@ export function guardedButton(name, right, onclick) {
   return h("button", { type: "button", onclick, disabled: why !== "", title: why || null }, name);
 }
 
-/** A button for a change, which only those see who may press it.
+/** A button for a change. Without the right to it, it is left out.
  * @param {string} name @param {Right} right @param {() => unknown} onclick */
 export const buttonIfAllowed = (name, right, onclick) => isAllowed(right) && guardedButton(name, right, onclick);
 

@@ -52,8 +52,8 @@ function cachedSearch() {
   return lastResult = lastResult?.key === key ? lastResult : search(key, new Set(outlined));
 }
 
-/** Find the calendar's rows and bookings. `chosen` is null unless the search selects among the bookings.
- * @param {string} key @param {Set<string>} outlined the nodes of the open form, which no search hides */
+/** Find the calendar's rows and bookings. `highlighted` is null unless the search selects among the bookings.
+ * @param {string} key of the cache @param {Set<string>} outlined the nodes of the open form, which no search hides */
 function search(key, outlined) {
   const { requirements, words, names } = parse(urlParam("find"), (name) => hosts.items.has(name));
   const time = shownPeriod(), now = Date.now();
@@ -73,30 +73,32 @@ function search(key, outlined) {
   /** @param {Hold} hold @param {string[]} otherWords the search words that its node does not match */
   const holdMatches = ({ booking_id, owner, state, at_risk }, otherWords) =>
     ofBooking.every(({ key, values, negated }) => {
-      const has = key === "owner" ? [owner] : [state, at_risk ? "at-risk" : state];
-      return has.some((value) => values ? values.includes(value) : value !== "") !== negated;
+      const actual = key === "owner" ? [owner] : [state, at_risk ? "at-risk" : state];
+      // A requirement without `values`, such as `owner`, asks only that the field is not empty.
+      return actual.some((value) => values ? values.includes(value) : value !== "") !== negated;
     }) && otherWords.every((word) => owner.toLowerCase().includes(word) || booking_id.startsWith(word));
   const inTime = [...holds.items.values()].filter(({ from, until }) => from < time.until && until > time.from);
   const byNode = Map.groupBy(inTime.sort((a, b) => a.from - b.from), (hold) => hold.node_id);
   /** @type {Hold[]} */ const found = [];
   let isNarrowed = false;
-  // A booking may be on a node that is no host here: it was forgotten.
+  // A node that was removed from the fleet can still have bookings. They are found, but the node gets no row.
+  const node_ids = [...new Set([...hosts.items.keys(), ...byNode.keys()])].sort(compare);
   const rows = layOutRows(
-    [...new Set([...hosts.items.keys(), ...byNode.keys()])].sort(compare).flatMap((node_id) => {
-      const host = hosts.items.get(node_id), all = byNode.get(node_id) ?? [];
-      const isOutlined = outlined.has(node_id);
-      const gpus = host?.gpus.filter(({ model }) => isOutlined || !urlParam("model") || model === urlParam("model")) ??
-        [];
+    node_ids.flatMap((node_id) => {
+      const host = hosts.items.get(node_id), nodeHolds = byNode.get(node_id) ?? [];
+      const isOutlined = outlined.has(node_id), onlyModel = isOutlined ? "" : urlParam("model");
+      const gpus = host?.gpus.filter(({ model }) => !onlyModel || model === onlyModel) ?? [];
       const lanes = gpus.map((gpu) => gpu.device_id);
-      if (host && !(gpus.length && (host.enabled || all.length))) return [];
+      const hasNothingToShow = host && (!gpus.length || !host.enabled && !nodeHolds.length);
+      if (hasNothingToShow) return [];
       if (!isOutlined && !nodeMatches(node_id, { requirements: ofNode, words: [], names })) return [];
       const otherWords = words.filter((word) =>
         !nodeMatches(node_id, { requirements: [], words: [word] }) &&
         !gpus.some((gpu) => gpu.model.toLowerCase().includes(word))
       );
-      const held = host ? all.filter(({ device_ids }) => device_ids.some((id) => lanes.includes(id))) : all;
-      const wanted = held.filter((hold) => holdMatches(hold, otherWords)),
-        selectsBookings = ofBooking.length + otherWords.length > 0;
+      const held = host ? nodeHolds.filter((hold) => hold.device_ids.some((id) => lanes.includes(id))) : nodeHolds;
+      const wanted = held.filter((hold) => holdMatches(hold, otherWords));
+      const selectsBookings = ofBooking.length + otherWords.length > 0;
       for (const hold of wanted) found.push(hold);
       isNarrowed ||= selectsBookings && wanted.length > 0;
       if (!host || selectsBookings && !wanted.length && !isOutlined) return [];
@@ -114,7 +116,7 @@ function search(key, outlined) {
     rows,
     steps,
     found,
-    chosen: isNarrowed ? new Set(found) : null,
+    highlighted: isNarrowed ? new Set(found) : null,
     free: leastFree(steps, time, STRIP_PARTS),
     total: rows.reduce((sum, { lanes }) => sum + lanes.length, 0),
   };
@@ -125,16 +127,16 @@ function search(key, outlined) {
 export function gpusPage() {
   const isStale = watchHolds(), unread = [holds, hosts.watch()].find((feed) => !feed.isRead);
   if (unread) return [pageHead("GPUs"), loadingOrError(unread)];
-  const result = cachedSearch(),
-    { rows, free, total, chosen } = result,
-    hasCalendar = innerWidth > PHONE_PX && (rows.length > 0 || !result.found.length),
-    isList = !hasCalendar || urlParam("as") === "list";
+  const result = cachedSearch(), { rows, free, total, highlighted } = result;
+  const hasOnlyBookingsWithoutRows = !rows.length && result.found.length > 0;
+  const hasCalendar = innerWidth > PHONE_PX && !hasOnlyBookingsWithoutRows;
+  const isList = !hasCalendar || urlParam("as") === "list";
   const enabled = [...hosts.items.values()].filter((host) => host.enabled);
   const models = [...new Set(enabled.flatMap(({ gpus }) => gpus.map(({ model }) => model)))].sort(compare);
   const book = models.length && isAllowed(OPERATOR) ? openBook : null;
   const side = urlParam("booking") ? bookingPanel(urlParam("booking")) : bookPanel(models);
   const picture = isList ? listByDay(result) : rows.length > 0 && [
-    calendar({ period: shownPeriod(), rows, free, total, found: chosen, outlines: formOutlines(), book, isStale }),
+    calendar({ period: shownPeriod(), rows, free, total, found: highlighted, outlines: formOutlines(), book, isStale }),
     rows[rows.length - 1].bottom <= calendarHeight_px() && listByDay(result),
   ];
   return [
@@ -177,12 +179,12 @@ const explanation = (canBook) => `A row is a node, with a lane for each GPU.${ca
 const countBookings = (some) => new Set(some.map((hold) => hold.booking_id)).size;
 
 /** @param {SearchResult} view @param {boolean} hasGpus */
-function headline({ rows, steps, found, chosen, total }, hasGpus) {
+function headline({ rows, steps, found, highlighted, total }, hasGpus) {
   const { from, until, span } = shownPeriod(), now = Date.now();
   const isNow = from <= now && now < until, at = isNow ? now : from;
   const holding = (/** @type {Hold[]} */ some) => some.filter((hold) => hold.from <= at && at < hold.until);
   const then = isNow ? "" : ` ${when(at)}`;
-  if (chosen) {
+  if (highlighted) {
     if (!found.length) return `No booking ${urlParam("find").trim() ? "matches " : ""}in this ${span}`;
     const gpus = holding(found).reduce((sum, hold) => sum + hold.device_ids.length, 0);
     const bookings = counted(countBookings(found), "booking"), verb = gpus === 1 ? "GPU is" : "GPUs are";
@@ -194,19 +196,20 @@ function headline({ rows, steps, found, chosen, total }, hasGpus) {
     return sum + row.gpus.filter((gpu) => gpu.instance_id || held.includes(gpu.device_id)).length;
   }, 0);
   const [model, otherModel] = new Set(rows.flatMap(({ gpus }) => gpus.map(({ model }) => shortModel(model))));
-  // Whole GPUs say more than the many parts of a divided one.
+  // The headline says when a whole node is next free. Parts of divided GPUs count only if no node has a whole GPU.
   const gpusPerNode = Math.max(...rows.map(({ gpus }) => gpus.filter((gpu) => !gpu.parent_id).length)) ||
     Math.max(...rows.map(({ gpus }) => gpus.length));
   const firstFree_ms = Math.min(...steps.map((nodeSteps) => firstFree(nodeSteps, gpusPerNode, Math.max(at, now))));
-  const many = gpusPerNode === 1 ? "one is" : `${gpusPerNode} together are`;
+  const wholeNodeIs = gpusPerNode === 1 ? "one is" : `${gpusPerNode} together are`;
+  const [singular, plural] = until <= now ? ["was", "were"] : ["is", "are"];
   return [
     number(booked),
     ` of ${otherModel || !model ? counted(total, "GPU") : `${number(total)} ${model}`} `,
-    `${until <= now ? booked === 1 ? "was" : "were" : booked === 1 ? "is" : "are"} booked${then}`,
+    `${booked === 1 ? singular : plural} booked${then}`,
     until > now &&
     (firstFree_ms >= until
-      ? `; no ${gpusPerNode === 1 ? "GPU is" : many} free before ${dayAndTime(until)}`
-      : `; ${many} free ${firstFree_ms > at ? when(firstFree_ms) : isNow ? "now" : "then"}`),
+      ? `; no ${gpusPerNode === 1 ? "GPU is" : wholeNodeIs} free before ${dayAndTime(until)}`
+      : `; ${wholeNodeIs} free ${firstFree_ms > at ? when(firstFree_ms) : isNow ? "now" : "then"}`),
   ];
 }
 
@@ -217,39 +220,39 @@ const gpusLink = (node_id) => h("a", { class: "link", href: `/console/nodes/${no
 function troubles({ rows, found }) {
   const text = urlParam("find");
   /** @param {string} part @param {string} words */
-  const narrowing = (part, words) =>
+  const filterLink = (part, words) =>
     h("a", {
       class: "link",
       href: urlWith({ find: text.includes(part) ? text : [text.trim(), part].filter(Boolean).join() }),
     }, words);
   /** @param {"fault" | "not_clean"} flaw @param {string} words @param {typeof notCleanText} why */
-  function flawed(flaw, words, why) {
-    const hit = rows.map(({ host, gpus }) => ({ host, gpus: gpus.filter((gpu) => gpu[flaw]) }))
+  function flawLine(flaw, words, why) {
+    const affected = rows.map(({ host, gpus }) => ({ host, gpus: gpus.filter((gpu) => gpu[flaw]) }))
       .filter(({ gpus }) => gpus.length);
-    const node_ids = hit.map(({ host }) => host.node_id);
-    return hit.length > 0 && [
+    const node_ids = affected.map(({ host }) => host.node_id);
+    return affected.length > 0 && [
       stateDot("failed"),
-      narrowing(
+      filterLink(
         `host in (${node_ids.join()})`,
-        `${countWithVerb(hit.flatMap(({ gpus }) => gpus).length, "GPU")} ${words}`,
+        `${countWithVerb(affected.flatMap(({ gpus }) => gpus).length, "GPU")} ${words}`,
       ),
-      h("span", { title: why(hit[0].host, hit[0].gpus) }, " on ", nodeLinks(node_ids, gpusLink, 2)),
+      h("span", { title: why(affected[0].host, affected[0].gpus) }, " on ", nodeLinks(node_ids, gpusLink, 2)),
     ];
   }
   const risks = countBookings(found.filter((hold) => hold.at_risk));
   const waits = countBookings(found.filter((hold) => hold.state === "waiting"));
   const lines = [
-    flawed("fault", "out of service", (_, gpus) => faultText(gpus)),
-    flawed("not_clean", "not clean", notCleanText),
-    risks > 0 && [stateDot("warning"), narrowing("state=at-risk", `${countWithVerb(risks, "booking")} at risk`)],
-    waits > 0 && [h("i", null), narrowing("state=waiting", `${countWithVerb(waits, "booking")} waiting`)],
+    flawLine("fault", "out of service", (_, gpus) => faultText(gpus)),
+    flawLine("not_clean", "not clean", notCleanText),
+    risks > 0 && [stateDot("warning"), filterLink("state=at-risk", `${countWithVerb(risks, "booking")} at risk`)],
+    waits > 0 && [h("i", null), filterLink("state=waiting", `${countWithVerb(waits, "booking")} waiting`)],
   ].filter(Boolean);
   return lines.length > 0 &&
     notice("warn", h("div", { class: "finding-lines" }, lines.map((line) => h("p", null, line))));
 }
 
-/** @param {string[]} models @param {string} words @param {boolean} hasCalendar */
-function controls(models, words, hasCalendar) {
+/** @param {string[]} models @param {string} hint @param {boolean} hasCalendar */
+function controls(models, hint, hasCalendar) {
   const { span, from, until } = shownPeriod();
   /** @param {string} name @param {string} sign @param {number} by */
   const step = (name, sign, by) => {
@@ -265,7 +268,7 @@ function controls(models, words, hasCalendar) {
     return { name: capitalized(name), href, isCurrent: name === span };
   };
   /** @param {string} name @param {string} as */
-  const formLink = (name, as) => ({ name, href: urlWith({ as, after: "" }), isCurrent: as === urlParam("as") });
+  const viewLink = (name, as) => ({ name, href: urlWith({ as, after: "" }), isCurrent: as === urlParam("as") });
   return h(
     "div",
     { key: "controls", class: "controls" },
@@ -277,7 +280,7 @@ function controls(models, words, hasCalendar) {
       step("later", "›", 1),
       h("b", null, day(from), day(until - 1) !== day(from) && ` to ${day(until - 1)}`),
     ),
-    h("p", { class: "quiet" }, words),
+    h("p", { class: "quiet" }, hint),
     (models.length > 1 || urlParam("model")) && h(
       "select",
       {
@@ -289,7 +292,7 @@ function controls(models, words, hasCalendar) {
       models.map((model) => h("option", { value: model }, shortModel(model))),
     ),
     switcher("span", Object.keys(SPANS).map(spanLink)),
-    hasCalendar && switcher("shown as", [formLink("Calendar", ""), formLink("List", "list")]),
+    hasCalendar && switcher("shown as", [viewLink("Calendar", ""), viewLink("List", "list")]),
   );
 }
 
@@ -301,13 +304,14 @@ function listByDay({ found, steps, total }) {
     .map((parts) => parts.sort((a, b) => a.from - b.from))
     .sort(([a], [b]) => Math.max(a.from, listStart) - Math.max(b.from, listStart) || a.until - b.until);
   const after = Number(urlParam("after")) || 0, end = after + PAGE_ROWS;
-  // The half millisecond keeps a day's key apart from `listStart`, which may be a midnight too.
+  // Bookings that have begun get the key `listStart`, and the others their day's midnight. `listStart` may be a
+  // midnight too, so a day's key is half a millisecond earlier; `Math.ceil` below restores it.
   const byDay = Map.groupBy(
     all.slice(after, end),
     ([hold]) => hold.from <= listStart ? listStart : midnight(hold.from) - 0.5,
   );
-  /** @param {Hold[]} parts */
-  function entry(parts) {
+  /** @param {Hold[]} parts of one booking */
+  function bookingItem(parts) {
     const [hold] = parts,
       node_ids = parts.map((part) => part.node_id),
       ends = Math.max(...parts.map((part) => part.until));
@@ -353,7 +357,7 @@ function listByDay({ found, steps, total }) {
           isRunning ? "Now" : key === listStart ? "Started earlier" : `${weekday(at)} ${day(at)}`,
           total > 0 && h("span", null, `${isRunning ? "" : "at least "}${number(leastFree(steps, time, 1)[0])} free`),
         ),
-        h("ul", null, bookings.map(entry)),
+        h("ul", null, bookings.map(bookingItem)),
       );
     }),
     !all.length && quiet("Nothing is booked."),

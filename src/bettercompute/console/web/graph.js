@@ -8,12 +8,12 @@ import { number } from "./words.js";
 /** @typedef {{from: number, until: number, ticks: {at: number, text: string}[]}} TimeAxis */
 
 const GRID_STEPS = 4;
-// A little must look different from nothing.
+// A value above zero is drawn at least this high, so that it differs from zero.
 const LEAST_HEIGHT_PERCENT = 1.5;
 /** @type {Record<string, number>} */
 const ARROWS = { ArrowLeft: -1, ArrowRight: 1 };
 
-/** The graph that is pointed at, by its title, and the point in it. */
+/** The graph that is pointed at, by its title, and the index of the point in it, or -1 for none. */
 let pointed = { title: "", index: -1 };
 
 /** Writes 16000 as "16 kbit/s". @param {string} unit */
@@ -38,40 +38,44 @@ export function graph(title, points, { summary, format, lowestTop, axis, bars = 
   const x = (/** @type {number} */ at) => 100 * Math.max(0, Math.min(1, (at - axis.from) / (axis.until - axis.from)));
   const y = (/** @type {number} */ value) => 100 - Math.max(100 * value / grid[0], value && LEAST_HEIGHT_PERCENT);
   const middle = (/** @type {Point} */ { from, until }) => (x(from) + x(until)) / 2;
-  /** The SVG paths of the fill and of its upper edge. */
+  // These are the SVG paths of the fill and of its upper edge, in percent. The bottom is at y = 100.
   let area = "", line = "";
   points.forEach((point, index) => {
     const inset = bars ? .4 : 0, left = x(point.from) + inset, right = x(point.until) - inset, top = y(point.value);
     // A time without records is a gap, not a slope.
-    const begins = bars || points[index - 1]?.until !== point.from;
-    const ends = bars || points[index + 1]?.from !== point.until;
-    const segment = `${begins ? `${left} ${top}` : ""}L${middle(point)} ${top}${ends ? `H${right}` : ""}`;
-    line += (begins ? "M" : "") + segment;
-    area += (begins ? `M${left} 100L` : "") + segment + (ends ? "V100Z" : "");
+    const beginsShape = bars || points[index - 1]?.until !== point.from;
+    const endsShape = bars || points[index + 1]?.from !== point.until;
+    const segment = `${beginsShape ? `${left} ${top}` : ""}L${middle(point)} ${top}${endsShape ? `H${right}` : ""}`;
+    line += (beginsShape ? "M" : "") + segment;
+    area += (beginsShape ? `M${left} 100L` : "") + segment + (endsShape ? "V100Z" : "");
   });
-  const shown = pointed.title === title && points[pointed.index];
+  const pointedSample = pointed.title === title && points[pointed.index];
   /** @param {number} index */
-  function point(index) {
+  function pointAt(index) {
     if (pointed.title === title && pointed.index === index) return;
     pointed = { title, index };
     draw();
   }
   /** @param {any} event */
-  function follow({ clientX, currentTarget }) {
+  function pointAtNearest({ clientX, currentTarget }) {
     const { left, width } = currentTarget.getBoundingClientRect();
     const distances = points.map((sample) => Math.abs(middle(sample) - 100 * (clientX - left) / width));
-    point(distances.indexOf(Math.min(...distances)));
+    pointAt(distances.indexOf(Math.min(...distances)));
   }
   const handlers = {
-    onpointerdown: follow,
-    onpointermove: follow,
-    // A finger leaves as soon as it is lifted, and has covered the value until then.
-    onpointerleave: (/** @type {PointerEvent} */ { pointerType }) => void (pointerType === "touch" || point(-1)),
-    onblur: () => void (pointed.title === title && point(-1)),
+    onpointerdown: pointAtNearest,
+    onpointermove: pointAtNearest,
+    onpointerleave(/** @type {PointerEvent} */ { pointerType }) {
+      // A finger covers the value until it is lifted, so the value stays after a touch.
+      if (pointerType !== "touch") pointAt(-1);
+    },
+    onblur() {
+      if (pointed.title === title) pointAt(-1);
+    },
     onkeydown(/** @type {KeyboardEvent} */ { key }) {
-      if (key in ARROWS) {
-        point(Math.max(0, Math.min(points.length - 1, shown ? pointed.index + ARROWS[key] : Infinity)));
-      }
+      if (!(key in ARROWS)) return;
+      const newest = points.length - 1;
+      pointAt(Math.max(0, pointedSample ? Math.min(newest, pointed.index + ARROWS[key]) : newest));
     },
   };
   return h(
@@ -91,16 +95,17 @@ export function graph(title, points, { summary, format, lowestTop, axis, bars = 
         h("path", { class: "area", d: area }),
         !bars && h("path", { class: "curve", d: line }),
       ),
-      shown && h("div", { class: "spot", style: { left: `${middle(shown)}%`, top: `${y(shown.value)}%` } }),
+      pointedSample &&
+        h("div", { class: "spot", style: { left: `${middle(pointedSample)}%`, top: `${y(pointedSample.value)}%` } }),
     ),
     h(
       "div",
       { class: "readout", "aria-live": "polite" },
-      shown && h(
+      pointedSample && h(
         "p",
-        { style: { left: `${middle(shown)}%`, translate: `-${middle(shown)}%` } },
-        h("b", null, format(shown.value)),
-        ` ${shown.when()}`,
+        { style: { left: `${middle(pointedSample)}%`, translate: `-${middle(pointedSample)}%` } },
+        h("b", null, format(pointedSample.value)),
+        ` ${pointedSample.when()}`,
       ),
     ),
   );

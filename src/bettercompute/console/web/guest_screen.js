@@ -28,6 +28,7 @@ export function screenOf(instance) {
   return openScreen;
 }
 
+// After each drawing, close the screen if its element has left the page.
 pageEvents.addEventListener("change", () =>
   setTimeout(() => {
     if (!openScreen?.place || openScreen.place.isConnected) return;
@@ -142,15 +143,18 @@ export class GuestScreen {
   #connect(instance) {
     const channel = new Channel(instancePath(instance)), viewer = new this.#ViewerClass(this.place, channel);
     let securityFailure = "";
-    [this.endMessage, this.#viewer, this.#allocationId] = ["", viewer, instance.allocation_id];
+    this.endMessage = "";
+    this.#viewer = viewer;
+    this.#allocationId = instance.allocation_id;
     Object.assign(viewer, { scaleViewport: true, showDotCursor: true, background: "none" });
     viewer.addEventListener("connect", () => [this.#isLive = true, draw(), viewer.focus()]);
     viewer.addEventListener("securityfailure", (/** @type {any} */ event) => securityFailure = event.detail.reason);
     viewer.addEventListener("disconnect", () => {
-      const { reason, endMessage: ending } = channel.tunnel;
+      const { reason, endMessage: tunnelMessage } = channel.tunnel, endedOrderly = reason === "";
       const stopped = `The ${wording.noun} has stopped. Its screen returns when it starts.`;
-      this.endMessage = securityFailure || (reason === "" ? stopped : ending) || "The screen has closed.";
-      [this.#viewer, this.#isLive] = [null, false];
+      this.endMessage = securityFailure || (endedOrderly ? stopped : tunnelMessage) || "The screen has closed.";
+      this.#viewer = null;
+      this.#isLive = false;
       draw();
     });
   }

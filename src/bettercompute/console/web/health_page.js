@@ -10,7 +10,7 @@ import { expandable, facts, loadingOrError, pagedList, quiet, stateBadge, table,
 import { badge, pageHead, panel } from "./parts.js";
 import { counted, number } from "./words.js";
 
-// The doctor reads the whole fleet, for one caller at a time.
+// The doctor reads the whole fleet and serves one caller at a time, so it is asked less often than other routes.
 const EVERY_MS = 30_000, AFFECTED_SHOWN = 5;
 
 export function healthPage() {
@@ -42,15 +42,16 @@ function findingPanel(check) {
   const list = (/** @type {typeof nodes} */ some) =>
     h("ul", null, some.map((node) => h("li", null, affectedLine(name, node))));
   const rest = nodes.slice(AFFECTED_SHOWN);
-  const objects = CHECKS_IN_TROUBLES.includes(name) ? troubles().filter((trouble) => trouble.check === name) : [];
-  const fixLink = !objects.length && fixLinkOf(name);
+  // Some checks also have a line for each affected object, with its own link. Those lines replace the general fix.
+  const lines = CHECKS_IN_TROUBLES.includes(name) ? troubles().filter((trouble) => trouble.check === name) : [];
+  const fixLink = !lines.length && fixLinkOf(name);
   return panel(
     name,
     { lead: stateBadge(level), actions: fixLink && h("a", { class: "button", href: fixLink.href }, fixLink.action) },
     h("p", null, h("b", null, withCode(sentence))),
-    objects.length ? troubleList(objects) : nodes.length > 0 && list(nodes.slice(0, AFFECTED_SHOWN)),
-    !objects.length && rest.length > 0 && expandable(`check ${name}`, `${number(rest.length)} more`, () => list(rest)),
-    !objects.length && quiet("Fix: ", withCode(fix)),
+    lines.length ? troubleList(lines) : nodes.length > 0 && list(nodes.slice(0, AFFECTED_SHOWN)),
+    !lines.length && rest.length > 0 && expandable(`check ${name}`, `${number(rest.length)} more`, () => list(rest)),
+    !lines.length && quiet("Fix: ", withCode(fix)),
   );
 }
 

@@ -35,18 +35,19 @@ const withoutIds = (text) =>
 /** A sentence with a customer's title in place of its account's name. @param {string} text @param {string} [owner] */
 function withTitle(text, owner) {
   if (!owner) return text;
-  const word = /(?<=\bof |\bcustomer )[^\s,:]+|^\S+(?= has reached)/g;
-  return text.replace(word, (name) => name === owner ? customerName(owner) : name);
+  // The name stands in "of acme", "customer acme" or "acme has reached". Elsewhere the same word may name a VM.
+  const accountName = /(?<=\bof |\bcustomer )[^\s,:]+|^\S+(?= has reached)/g;
+  return text.replace(accountName, (name) => name === owner ? customerName(owner) : name);
 }
 
-/** Leave out the routine steps of workflows: commands that succeeded, and the comings and goings of ramdisks.
- * @param {any[]} events */
-export const withoutSteps = (events) =>
-  events.filter(({ type, node_id, payload }) =>
-    type === "command.finished"
-      ? payload.state !== COMMAND_STATE_SUCCEEDED || !STEP_KINDS.test(payload.kind) && !RAMDISK.test(node_id)
-      : !type.startsWith("node.") || !RAMDISK.test(node_id)
-  );
+/** A workflow's command that has succeeded, or a ramdisk that comes or goes. @param {any} event */
+function isRoutineStep({ type, node_id, payload }) {
+  if (type !== "command.finished") return type.startsWith("node.") && RAMDISK.test(node_id);
+  return payload.state === COMMAND_STATE_SUCCEEDED && (STEP_KINDS.test(payload.kind) || RAMDISK.test(node_id));
+}
+
+/** @param {any[]} events */
+export const withoutSteps = (events) => events.filter((event) => !isRoutineStep(event));
 
 const stepsSwitch = () =>
   h(
@@ -121,7 +122,8 @@ const timeFilter = (name) =>
     }),
   );
 
-/** A target leads to its node, machine, instance, customer or run, or else narrows the list. @param {{target: string, details: any}} entry */
+/** A target leads to its node, machine, instance, customer or run, or else narrows the list.
+ * @param {{target: string, details: any}} entry */
 function targetLink({ target, details }) {
   const id = target.startsWith("instance/") && details?.instance_id;
   if (id) return h("a", { class: "link wraps", href: `/console/instances/${encodeURIComponent(id)}` }, target);
@@ -137,15 +139,16 @@ function targetLink({ target, details }) {
   );
 }
 
-/** False for routine entries: a step of another request (it has a `purpose`), a spec that the control plane has
- * written, and anything about a ramdisk. @param {any} entry */
-const isRequest = ({ actor, action, details, target }) =>
-  !details?.purpose && !(actor === "better-compute" && action === "spec.set") &&
-  !RAMDISK.test(target.replace("node/", ""));
+/** A step of another request (it has a `purpose`), a spec that the control plane has written, or anything about a
+ * ramdisk. @param {any} entry */
+const isRoutineEntry = ({ actor, action, details, target }) =>
+  details?.purpose || actor === "better-compute" && action === "spec.set" || RAMDISK.test(target.replace("node/", ""));
 
 export function auditPage() {
   const filters = Object.fromEntries(["actor", "action", "target"].map((name) => [name, urlParam(name).trim()]));
-  if (/^[^/]+$/.test(filters.target)) filters.target = `node/${filters.target.toLowerCase()}`;
+  const isBareNodeName = /^[^/]+$/.test(filters.target);
+  if (isBareNodeName) filters.target = `node/${filters.target.toLowerCase()}`;
+  // An empty box makes an invalid date, whose `toJSON` is null.
   for (const name of ["since", "until"]) filters[name] = new Date(parseWallClock(urlParam(name))).toJSON() ?? "";
   const filterLink = (/** @type {string} */ name) => (/** @type {any} */ entry) =>
     h("a", { href: urlWith({ [name]: entry[name], after: "" }), title: `Only this ${name}` }, entry[name]);
@@ -166,22 +169,26 @@ export function auditPage() {
         withQuery("/v1/audit", filters),
         "No entry matches. Filters need the whole name, such as node.lock or instance/web.",
         (entries) =>
-          table(urlParam("steps") || filters.target ? entries : entries.filter(isRequest), "id", {
-            Time: ({ at }) => time(at, { seconds: true }),
-            Request: ({ id, outcome, text, details }) =>
-              h(
-                "div",
-                { class: "outcome" },
-                expandable(
-                  id,
-                  [outcome !== "done" && stateDot("failed"), withoutIds(text)],
-                  () => json({ id, outcome, ...details }),
+          table(
+            urlParam("steps") || filters.target ? entries : entries.filter((entry) => !isRoutineEntry(entry)),
+            "id",
+            {
+              Time: ({ at }) => time(at, { seconds: true }),
+              Request: ({ id, outcome, text, details }) =>
+                h(
+                  "div",
+                  { class: "outcome" },
+                  expandable(
+                    id,
+                    [outcome !== "done" && stateDot("failed"), withoutIds(text)],
+                    () => json({ id, outcome, ...details }),
+                  ),
                 ),
-              ),
-            Target: targetLink,
-            Actor: filterLink("actor"),
-            Action: filterLink("action"),
-          }),
+              Target: targetLink,
+              Actor: filterLink("actor"),
+              Action: filterLink("action"),
+            },
+          ),
       ),
     ),
   ];

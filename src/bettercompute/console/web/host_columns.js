@@ -21,7 +21,7 @@ const UNRACKED_PER_COLUMN = 40;
 
 const compare = new Intl.Collator("en", { numeric: true }).compare;
 
-/** Hosts by rack; above `HOSTS_MAX`, racks by site.
+/** Up to `HOSTS_MAX` hosts, a column is a host and a group is a rack. With more, a column is a rack and a group a site.
  * @param {Host[]} hosts @param {Measure} measure @param {(host: Host) => string} siteOf @returns {Group[]} */
 export function groupsOf(hosts, measure, siteOf) {
   /** @param {string} name @param {string} find @param {Host[]} hosts @returns {Column} */
@@ -29,6 +29,7 @@ export function groupsOf(hosts, measure, siteOf) {
     const sum = (/** @type {"total" | "free"} */ part) => hosts.reduce((sum, host) => sum + host[part][measure], 0);
     return { name, find, hosts, total: sum("total"), used: sum("total") - sum("free") };
   }
+  // Within a site, hosts without a rack come last.
   const sorted = hosts.toSorted((a, b) =>
     compare(siteOf(a), siteOf(b)) || Number(!a.rack) - Number(!b.rack) || compare(a.rack || "", b.rack || "") ||
     compare(a.node_id, b.node_id)
@@ -63,19 +64,24 @@ const rackName = (/** @type {string} */ rack) => /^\d/.test(rack) ? `rack ${rack
  * @param {Group[]} groups @param {{width: number, height: number}} place */
 export function columnSize(groups, place) {
   /** @param {number} width */
-  function rows(width) {
-    let count = 1, left = place.width;
+  function rowCount(width) {
+    let count = 1, remaining_px = place.width;
     for (const { columns } of groups) {
       const needed = columns.length * (width + (width < NAMED_FROM_PX ? GAP_PX : NAMED_GAP_PX));
-      if (needed > left && left < place.width) [count, left] = [count + 1, place.width];
+      const isRowEmpty = remaining_px >= place.width;
+      if (needed > remaining_px && !isRowEmpty) {
+        count++;
+        remaining_px = place.width;
+      }
+      // A group that is wider than a whole row wraps.
       count += Math.ceil(needed / place.width) - 1;
-      left -= needed + GROUP_GAP_PX;
+      remaining_px -= needed + GROUP_GAP_PX;
     }
     return count;
   }
-  const height = (/** @type {number} */ width) => Math.floor(place.height / rows(width)) - NAME_PX;
+  const height = (/** @type {number} */ width) => Math.floor(place.height / rowCount(width)) - NAME_PX;
   /** @param {number} width */
-  const fits = (width) => width > USUAL_WIDTH_PX ? rows(width) === 1 : height(width) >= HEIGHT_MIN_PX;
+  const fits = (width) => width > USUAL_WIDTH_PX ? rowCount(width) === 1 : height(width) >= HEIGHT_MIN_PX;
   const width = WIDTHS_PX.find(fits) ?? Math.min(...WIDTHS_PX);
   return { width, height: Math.max(HEIGHT_MIN_PX, Math.min(HEIGHT_MAX_PX, height(width))) };
 }
@@ -95,8 +101,10 @@ export function slabsOf(vms, measure, height_px, kindOf) {
       unplaced.push(vm);
       stacked += vm[measure];
       const reached = Math.round(height_px * stacked / sum);
-      if (reached - top < SLAB_MIN_PX && index < ofKind.length - 1) return;
-      top = Math.max(reached, top + (kind === "usual" && slabs.length ? 0 : SLAB_MIN_PX));
+      const isTooThin = reached - top < SLAB_MIN_PX, isLastOfKind = index === ofKind.length - 1;
+      if (isTooThin && !isLastOfKind) return;
+      const mustBeVisible = kind !== "usual" || !slabs.length;
+      top = Math.max(reached, top + (mustBeVisible ? SLAB_MIN_PX : 0));
       slabs.push({ top, kind, instances: unplaced });
       unplaced = [];
     });

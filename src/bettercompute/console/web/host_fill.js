@@ -33,7 +33,7 @@ export function chosenMeasure() {
 export const freeText = (free, total, measure) =>
   measure === "vcpus" ? `${number(free)} of ${counted(total, "vCPU")} free` : `${size(free)} of ${size(total)} free`;
 
-/** What is laid out once for each change, and not for each drawing. @type {ReturnType<typeof layout> | null} */
+/** The layout is reused until its `key` changes. @type {ReturnType<typeof layout> | null} */
 let lastLayout = null;
 let width_px = 0;
 const observer = new ResizeObserver(([{ contentRect }]) => {
@@ -41,7 +41,7 @@ const observer = new ResizeObserver(([{ contentRect }]) => {
   width_px = contentRect.width;
   requestAnimationFrame(draw);
 });
-/** The column, by its `find`, and the height in it that the pointer or the keyboard is at. */
+/** The column that the pointer or the keyboard is at, by its `find`. `at_px`: the pointer's height in it, or -1. */
 let pointed = { find: "", at_px: -1 };
 
 /** @param {string} key @param {import("./instances.js").Host[]} shown @param {Set<Instance> | null} found */
@@ -62,9 +62,9 @@ function columnFill(column, measure, scale, found) {
   const kindOf = (/** @type {Instance} */ vm) => BROKEN.has(vm.state) ? "broken" : found?.has(vm) ? "found" : "usual";
   const slabs = slabsOf(vms, measure, Math.min(column.used, column.total) * scale, kindOf);
   const top = slabs.at(-1)?.top ?? 0, height = Math.max(Math.round(column.total * scale), top, PROPOSAL_MIN_PX);
-  // In a rack's column the lines between slabs would tell nothing.
-  const line = column.hosts.length > 1 ? 0 : 1;
-  const stops = slabs.map(({ top, kind }) => `var(--slab-${kind}) 0 ${top - line}px, transparent 0 ${top}px`);
+  // Only a single host's column has lines between its slabs.
+  const line_px = column.hosts.length > 1 ? 0 : 1;
+  const stops = slabs.map(({ top, kind }) => `var(--slab-${kind}) 0 ${top - line_px}px, transparent 0 ${top}px`);
   const backgroundImage = slabs.length ? `linear-gradient(to top, ${stops.join()}, transparent 0)` : "none";
   return { slabs, top, count: vms.length, style: { height: `${height}px`, backgroundImage } };
 }
@@ -73,7 +73,8 @@ function columnFill(column, measure, scale, found) {
 export function hostCapacityPanel(shown, props) {
   const key = [instances.version, hosts.version, fleet.version, urlParam("show"), width_px, innerHeight, props.text]
     .join();
-  const picture = lastLayout = lastLayout?.key === key ? lastLayout : layout(key, shown, props.found);
+  const picture = lastLayout?.key === key ? lastLayout : layout(key, shown, props.found);
+  lastLayout = picture;
   const columns = [...picture.fills.keys()], current = columns.find(({ find }) => find === pointed.find);
   const isNamed = picture.width >= NAMED_FROM_PX;
   /** @param {Column} column */
@@ -121,12 +122,12 @@ function observe(element) {
  * @param {boolean} isTabStop */
 function columnButton(column, picture, { proposal, pick }, isTabStop) {
   const { top, style, slabs } = /** @type {ReturnType<typeof columnFill>} */ (picture.fills.get(column));
-  const some = (/** @type {(host: import("./instances.js").Host) => unknown} */ test) => column.hosts.some(test);
-  const isLit = some(({ node_id }) => proposal?.lit?.has(node_id));
+  const anyHost = (/** @type {(host: import("./instances.js").Host) => unknown} */ test) => column.hosts.some(test);
+  const isLit = anyHost(({ node_id }) => proposal?.lit?.has(node_id));
   const classes = [
     "column",
-    some(({ away_since }) => away_since) && "away",
-    !some(({ enabled }) => enabled) && "closed",
+    anyHost(({ away_since }) => away_since) && "away",
+    !anyHost(({ enabled }) => enabled) && "closed",
     proposal?.lit && (isLit ? "lit" : "dim"),
   ];
   /** @param {string} find @param {number} at_px */
@@ -134,7 +135,7 @@ function columnButton(column, picture, { proposal, pick }, isTabStop) {
     pointed = { find, at_px };
     draw();
   };
-  const height = proposal && Math.max(PROPOSAL_MIN_PX, proposal.sizes[chosenMeasure().measure] * picture.scale);
+  const proposal_px = proposal && Math.max(PROPOSAL_MIN_PX, proposal.sizes[chosenMeasure().measure] * picture.scale);
   return h(
     "button",
     {
@@ -150,8 +151,8 @@ function columnButton(column, picture, { proposal, pick }, isTabStop) {
       onfocus: () => point(column.find, -1),
     },
     picture.width >= NAMED_FROM_PX && slabs.map(slabName),
-    some(({ node_id }) => node_id === proposal?.node_id) &&
-      h("span", { class: "proposed", style: { bottom: `${top}px`, height: `${height}px` } }),
+    anyHost(({ node_id }) => node_id === proposal?.node_id) &&
+      h("span", { class: "proposed", style: { bottom: `${top}px`, height: `${proposal_px}px` } }),
   );
 }
 

@@ -43,8 +43,9 @@ async function sendForEachVm(vms, outcomes, send) {
 /** @param {import("./instances.js").Host} host @param {Detail[]} vms */
 export function recoverDialog({ node_id, away_since }, vms) {
   const values = { host_is_off: false, typed: "" }, body = () => ({ host_is_off: values.host_is_off });
-  /** @type {Map<Detail, Outcome>} */ const results = new Map();
-  /** @type {Map<Detail, boolean>} */ const ticks = new Map();
+  /** The outcomes of the real requests; `plans` has those of the dry runs. @type {Map<Detail, Outcome>} */
+  const results = new Map();
+  /** @type {Map<Detail, boolean>} */ const userChoices = new Map();
   /** @param {Detail} vm @param {object} body @param {string} [key] */
   const repair = (vm, body, key) => callApi(`${instancePath(vm)}/repair`, { method: "POST", body, key });
   const plans = new Preview(body, async (asked) => {
@@ -52,16 +53,16 @@ export function recoverDialog({ node_id, away_since }, vms) {
     for (const vm of vms) found.set(vm, await outcomeOf(repair(vm, { ...asked, dry_run: true })));
     return found;
   });
-  /** A VM without a backup comes back empty, so somebody must choose it. @param {Detail} vm */
+  /** Only VMs with a backup are ticked by default, because the others come back empty. @param {Detail} vm */
   const isTicked = (vm) => {
     const plan = plans.value?.get(vm)?.answer;
-    return Boolean(plan) && !results.get(vm)?.answer && (ticks.get(vm) ?? plan.backup_at !== null);
+    return Boolean(plan) && !results.get(vm)?.answer && (userChoices.get(vm) ?? plan.backup_at !== null);
   };
   /** @param {Detail} vm @param {Outcome} planned */
-  function entry(vm, planned) {
+  function vmRow(vm, planned) {
     const { answer, problem } = results.get(vm) ?? planned, isDone = Boolean(results.get(vm)?.answer);
     const oninput = () => {
-      ticks.set(vm, !isTicked(vm));
+      userChoices.set(vm, !isTicked(vm));
       draw();
     };
     const box = h("input", { type: "checkbox", checked: isTicked(vm), disabled: isDone || !planned.answer, oninput });
@@ -84,7 +85,7 @@ export function recoverDialog({ node_id, away_since }, vms) {
         checkbox(`I have made sure that ${node_id} is switched off: keep the IP addresses`, values, "host_is_off"),
         quiet("Otherwise the VMs get new IP addresses, because their old copies may still be running."),
       ],
-      plans.view((found) => h("div", { class: "recoveries" }, [...found].map(([vm, planned]) => entry(vm, planned)))),
+      plans.view((found) => h("div", { class: "recoveries" }, [...found].map(([vm, planned]) => vmRow(vm, planned)))),
       vms.length > 1 && quiet("Each VM is planned by itself, so a later one may get another host, or find none."),
       field(`Type ${node_id} to confirm`, values, "typed", { key: "confirm" }),
     ],

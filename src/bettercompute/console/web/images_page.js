@@ -108,7 +108,8 @@ function originView(url) {
 /** An HTTP store with a shared password cannot sign URLs for hosts. @param {any} store */
 const canHoldImages = (store) => !(store.kind === "http" && store.login);
 
-/** The control plane fetches no publisher's URL, so the choice becomes a command for the provider's own computer. */
+/** The catalog of systems. The control plane downloads nothing from their publishers, so this view adds no image: it
+ * shows a command to run on the provider's own computer. */
 function catalogView() {
   const catalog = read("/console/image-catalog.json", Infinity), stores = read("/v1/stores"), images = read(FIRST_PAGE);
   if (!catalog.value) return loadingOrError(catalog);
@@ -227,9 +228,9 @@ function addUrlDialog() {
     command() {
       const { name, replace, os, licences, ...options } = body();
       // Without `--os`, a replacement would keep the old image's system.
-      const system = ["os", os || (replace ? "other" : "")];
+      const osOption = ["os", os || (replace ? "other" : "")];
       const licenceNames = licences?.length === 0 ? ["none"] : licences ?? [];
-      const given = [...Object.entries(options), system, ...licenceNames.map((licence) => ["licence", licence])]
+      const given = [...Object.entries(options), osOption, ...licenceNames.map((licence) => ["licence", licence])]
         .flatMap(([option, value]) => value ? [`--${option}`, value] : []);
       return shellLine(["better-compute", "images", "add", name || "NAME", ...given, ...replace ? ["--replace"] : []]);
     },

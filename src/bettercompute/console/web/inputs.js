@@ -4,15 +4,16 @@ import { parseWallClock, wallClock } from "./zone.js";
 
 /** @type {Record<string, number>} */
 const UNITS_MS = { s: 1_000, m: 60_000, min: 60_000, h: 3_600_000, d: 86_400_000, w: 604_800_000 };
-const PART = /(\d+(?:\.\d+)?)\s*(min|[smhdw])\s*/g;
+const DURATION_PART = /(\d+(?:\.\d+)?)\s*(min|[smhdw])\s*/g;
 
 /** `90s`, `1h30m` or `7d` in milliseconds; undefined for an empty text. @param {string} [text] */
 export function parseDuration_ms(text = "") {
   const plain = text.trim().toLowerCase();
   if (!plain) return undefined;
-  if (plain.replace(PART, "")) throw new Error(`"${text}" is no duration: write it as 90s, 10m, 8h or 7d.`);
+  const unreadRest = plain.replace(DURATION_PART, "");
+  if (unreadRest) throw new Error(`"${text}" is no duration: write it as 90s, 10m, 8h or 7d.`);
   return Math.round(
-    [...plain.matchAll(PART)].reduce((sum, [, count, unit]) => sum + Number(count) * UNITS_MS[unit], 0),
+    [...plain.matchAll(DURATION_PART)].reduce((sum, [, count, unit]) => sum + Number(count) * UNITS_MS[unit], 0),
   );
 }
 
@@ -21,10 +22,12 @@ export function parseDuration_ms(text = "") {
 export function parseBytes(text = "", unit = "GiB") {
   const plain = text.trim().toLowerCase();
   if (!plain) return undefined;
-  const [, count, letter, end] =
-    /^(\d+(?:\.\d+)?)\s*([kmgt]?)(ib|i|b|)$/.exec(/\d$/.test(plain) ? plain + unit.toLowerCase() : plain) ?? [];
+  const withUnit = /\d$/.test(plain) ? plain + unit.toLowerCase() : plain;
+  const [, count, letter, suffix] = /^(\d+(?:\.\d+)?)\s*([kmgt]?)(ib|i|b|)$/.exec(withUnit) ?? [];
   if (!count) throw new Error(`"${text}" is no size: write it as 512MiB or 20GiB.`);
-  return Math.ceil(Number(count) * (end === "b" ? 1_000 : 1_024) ** (letter ? "kmgt".indexOf(letter) + 1 : 0));
+  // GB is decimal. G, Gi and GiB are binary.
+  const base = suffix === "b" ? 1_000 : 1_024, power = letter ? "kmgt".indexOf(letter) + 1 : 0;
+  return Math.ceil(Number(count) * base ** power);
 }
 
 /** `100Mbit` or `1.5Gbit/s` in bits a second; undefined for an empty text. A bare number is in Mbit.

@@ -59,7 +59,7 @@ const AFTER_RESTART = "Then it starts again.";
 /** @param {Detail} instance */
 const canCopyDisks = (instance) => !hasOpenWorkflow(instance) && instance.state !== "lost";
 
-/** Each act's button, its dialog, when it is possible, and the right that it needs besides the role operator.
+/** Each action as [button text, what opens it, whether it is possible now, rights besides the role operator].
  * @satisfies {Record<string, [string, (instance: Detail) => unknown, (instance: Detail) => unknown, {}?]>} */
 const ACTIONS = {
   change: ["Edit settings…", changeDialog, (vm) => !isMigrating(vm)],
@@ -116,7 +116,7 @@ const MENU_ACTIONS = [
   "delete",
 ];
 
-/** The button of an act, if the instance's state and the token's rights allow it.
+/** The button of an action, if the instance's state and the token's rights allow it.
  * @param {Detail} instance @param {keyof typeof ACTIONS} name */
 export function actionButton(instance, name) {
   const [text, open, isPossible, extraRight] = ACTIONS[name], right = { ...OPERATOR, ...extraRight };
@@ -138,10 +138,12 @@ export function instanceActions(instance) {
   ];
 }
 
-/** A rebuild, restore or revert that has failed has left the old disks as they were. @param {Detail} instance */
+/** The button that cancels a failed rebuild or revert, which has left the old disks as they were.
+ * @param {Detail} instance */
 export function keepDiskButton(instance) {
   const isReverting = instance.snapshots.some((/** @type {any} */ snapshot) => snapshot.state === "reverting");
-  const route = isReverting ? "revert" : instance.rebuilding && instance.reason !== "restore-failed" && "rebuild";
+  const canCancelRebuild = instance.rebuilding && instance.reason !== "restore-failed";
+  const route = isReverting ? "revert" : canCancelRebuild && "rebuild";
   return route && buttonIfAllowed("Keep the old disk…", OPERATOR, () =>
     actionDialog(instance, `${route}/cancel`, {
       title: `Keep the old disk of ${wording.nameOf(instance)}`,
@@ -159,12 +161,12 @@ const paragraph = (text) => () => h("p", null, text);
 
 /** @param {Detail} instance */
 function suspendDialog(instance) {
-  const values = { why: "" },
-    goesOn = hasOpenWorkflow(instance) ? ` The ${workflowNoun(instance.workflow.type)} goes on.` : "";
+  const values = { why: "" };
+  const workflowNote = hasOpenWorkflow(instance) ? ` The ${workflowNoun(instance.workflow.type)} goes on.` : "";
   actionDialog(instance, "set", {
     button: "Suspend",
     content: () => [
-      h("p", null, `The VM stops, and the customer cannot start or change it.${goesOn}`),
+      h("p", null, `The VM stops, and the customer cannot start or change it.${workflowNote}`),
       reasonField(values),
       shopWarning(
         instance,
@@ -208,7 +210,7 @@ function freezeDialog(instance) {
 /** @param {Detail} instance */
 function transferDialog(instance) {
   const values = { owner: "", reference: "", with_backups: false, keep_keys: false, over_quota: false };
-  const audit = { why: "" }, isOwner = () => Boolean(instance.owner) && values.owner.trim() === instance.owner;
+  const audit = { why: "" }, isSameOwner = () => Boolean(instance.owner) && values.owner.trim() === instance.owner;
   actionDialog(instance, "transfer", {
     button: "Transfer",
     content: () => [
@@ -222,7 +224,7 @@ function transferDialog(instance) {
         field("To the customer", values, "owner", { placeholder: "e.g. whmcs-7" }),
         field("Order reference", values, "reference", { placeholder: "none; or e.g. vps-1042" }),
       ),
-      isOwner()
+      isSameOwner()
         ? h("p", null, h("b", null, "This customer has it already, so it keeps its keys and settings."))
         : quiet("A shop adopts the VM that has the customer and the reference of one of its services."),
       h(
@@ -236,7 +238,8 @@ function transferDialog(instance) {
     ],
     body: () => nonEmpty(values),
     why: () => audit.why.trim(),
-    isReady: () => values.owner.trim() !== "" && (!isOwner() || values.with_backups || values.reference.trim() !== ""),
+    isReady: () =>
+      values.owner.trim() !== "" && (!isSameOwner() || values.with_backups || values.reference.trim() !== ""),
     needsHost: false,
   });
 }
@@ -484,7 +487,8 @@ const otherHosts = ({ node_id }) =>
 const freeText = ({ vcpus, memory_bytes, disk_bytes }) =>
   `${counted(vcpus, "vCPU")}, ${size(memory_bytes)} of memory and ${size(disk_bytes)} of disk free`;
 
-/** A migration needs capacity only for the present size. @param {Detail} instance @param {string} node_id */
+/** Whether a paid plan that is pending would fit on the new host. The migration itself checks only the present size.
+ * @param {Detail} instance @param {string} node_id */
 function upgradeNote(instance, node_id) {
   const name = pendingOrder(instance)?.pending.plan, plan = name && planNamed(name);
   const free = hosts.items.get(node_id)?.free;
@@ -499,12 +503,13 @@ function upgradeNote(instance, node_id) {
 function migrateDialog(instance) {
   const values = { node_id: "", selector: "", drop_snapshots: false, new_ports: false, live: true };
   const isRunning = isOn(instance);
+  // Without `live`, the API migrates live if it can, and otherwise cold. False insists on a cold migration.
   const request = () => ({ ...nonEmpty(values), live: isRunning && !values.live ? false : undefined });
   const plan = new Preview(
     request,
     (body) => callApi(`${instancePath(instance)}/move/preview`, { method: "POST", body }),
   );
-  /** @param {any} one */
+  /** @param {any} preview */
   const previewView = ({ node_id, reason, live, why_not_live }) => [
     h(
       "p",

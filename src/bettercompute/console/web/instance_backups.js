@@ -24,7 +24,8 @@ import { shellLine } from "./run_request.js";
 import { clock, counted, dayAndTime, size } from "./words.js";
 
 /** @typedef {import("./instance_dialog.js").Detail} Detail */
-/** An image as `GET /v1/images` lists it. @typedef {Record<string, any> & {name: string, volumes: {size_bytes: number}[]}} Backup */
+/** An image as `GET /v1/images` lists it. Its field `backup`, which may be null, has the backup's plan and state.
+ * @typedef {Record<string, any> & {name: string, volumes: {size_bytes: number}[]}} Backup */
 
 /** @param {Detail} instance */
 export function backupsView(instance) {
@@ -47,14 +48,16 @@ export function backupsView(instance) {
 
 /** What the buttons do, or why there is no Restore. @param {Detail} instance */
 function restoreHint(instance) {
-  const clone = "Clone creates a new VM from a backup";
-  if (canRebuild(instance)) return quiet(`Restore overwrites this VM. ${clone}, for example to fetch single files.`);
-  if (isGone(instance)) return notice("plain", `This VM is deleted. ${clone}.`);
+  const aboutClone = "Clone creates a new VM from a backup";
+  if (canRebuild(instance)) {
+    return quiet(`Restore overwrites this VM. ${aboutClone}, for example to fetch single files.`);
+  }
+  if (isGone(instance)) return notice("plain", `This VM is deleted. ${aboutClone}.`);
   if (hasOpenWorkflow(instance)) {
     return notice("plain", "You can restore when the running backup or migration has finished.");
   }
   const first = instance.state === "lost" ? "Recover the VM to restore it" : "Unsuspend the VM before you restore it";
-  return notice("plain", `${first}. ${clone}.`);
+  return notice("plain", `${first}. ${aboutClone}.`);
 }
 
 /** @param {Detail} instance @param {Backup} backup */

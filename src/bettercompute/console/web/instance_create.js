@@ -88,7 +88,7 @@ export const createPanel = () => form && sidePanel(form, "Create an instance", c
 export const proposal = () => form?.proposal ?? null;
 
 /** @param {Record<string, any>} booking */
-const inBooking = ({ gpus, node_ids, starts_at, ends_at }) => [
+const bookingPlacement = ({ gpus, node_ids, starts_at, ends_at }) => [
   h(
     "b",
     { class: "fits" },
@@ -120,7 +120,8 @@ class CreateForm {
     () => this.values.owner.trim(),
     (search) => callApi(withQuery("/v1/customers", { search, limit: "20" })),
   );
-  /** The reason against some hosts that was clicked, and the one under the pointer. The picture highlights those. */
+  /** Each reason why some hosts cannot take the VM is a button. These are the pressed one and the one under the
+   * pointer. The picture highlights the hosts of that reason. */
   #pressedReason = "";
   #pointedReason = "";
 
@@ -147,9 +148,9 @@ class CreateForm {
 
   #previewBody() {
     const { values } = this, body = previewBody(valuesForSystem(values));
-    return values.image === values.clone_of
-      ? { ...body, volumes: [...this.clonedVolumes, ...body.volumes ?? []] }
-      : body;
+    // A clone's volumes count only while its backup is still the chosen image.
+    if (values.image !== values.clone_of) return body;
+    return { ...body, volumes: [...this.clonedVolumes, ...body.volumes ?? []] };
   }
 
   #content() {
@@ -176,7 +177,7 @@ class CreateForm {
       field("Host", values, "node_id", {
         placeholder: booking ? "Any host of the booking" : "Automatic, or click on a host's column",
       }),
-      h("p", { class: "placement", "aria-live": "polite" }, booking ? inBooking(booking) : this.#placement()),
+      h("p", { class: "placement", "aria-live": "polite" }, booking ? bookingPlacement(booking) : this.#placement()),
       firstPasswordField(values),
       hasCloudInit(values) && keysField(values, "ssh-ed25519 AAAA…, one on each line"),
       h(
@@ -216,23 +217,27 @@ class CreateForm {
     return this.#customers.value?.items.map(({ name, title }) => h("option", { value: name }, title));
   }
 
+  /** @param {string} name of a reason why hosts cannot take the VM @param {number} hostCount */
+  #reasonButton(name, hostCount) {
+    const point = (/** @type {string} */ to) => () => {
+      this.#pointedReason = to;
+      draw();
+    };
+    const onclick = () => {
+      this.#pressedReason = this.#pressedReason === name ? "" : name;
+      draw();
+    };
+    const handlers = { onclick, onmouseenter: point(name), onmouseleave: point("") };
+    const props = { key: name, type: "button", "aria-pressed": String(this.#pressedReason === name), ...handlers };
+    return h("button", props, `${name} (${number(hostCount)})`);
+  }
+
   #placement() {
     const preview = this.#preview.value;
     if (!preview) return withCode(this.#preview.problem || "…");
-    const reasons = Object.entries(preview.reasons).sort((a, b) => b[1].count - a[1].count).map(([name, { count }]) => {
-      const point = (/** @type {string} */ to) => () => {
-        this.#pointedReason = to;
-        draw();
-      };
-      const onclick = () => {
-        this.#pressedReason = this.#pressedReason === name ? "" : name;
-        draw();
-      };
-      const marks = { onclick, onmouseenter: point(name), onmouseleave: point("") };
-      const props = { key: name, type: "button", "aria-pressed": String(this.#pressedReason === name), ...marks };
-      return h("button", props, `${name} (${number(count)})`);
-    });
-    // The API's sentence names the hosts that come closest.
+    const reasons = Object.entries(preview.reasons).sort((a, b) => b[1].count - a[1].count)
+      .map(([name, { count }]) => this.#reasonButton(name, count));
+    // The API's sentence names the host that comes closest for each resource, as in "no-memory 12 (... free)".
     const closest = [...preview.text.matchAll(/no-(\w+) [\d,]+ \(([^()]+ free)\)/g)].map(([, what, host]) =>
       `Most free ${what}: ${host}`
     ).join("; ");

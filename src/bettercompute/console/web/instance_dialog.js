@@ -63,7 +63,8 @@ export const userLabels = (instance) => Object.entries(instance.labels).filter((
 /** A dialog that sends one request about an instance. `destroys`: whether the name must be typed to confirm.
  * `needsHost`: whether the change waits while the host is offline. `why`: the reason for the audit log.
  * `send` makes the request, and `done` gets its answer.
- * @param {Detail} instance @param {string | (() => string)} route the last part of its path, or `set` or `delete`
+ * `route`: `set` sends PATCH and `delete` sends DELETE. Any other, such as `stop`, is a POST to that sub-path.
+ * @param {Detail} instance @param {string | (() => string)} route
  * @param {{button: string | (() => string), title?: string, content: () => any, body?: () => any, why?: () => string, isReady?: () => boolean, destroys?: () => boolean, needsHost?: boolean, send?: typeof callApi, done?: (answer: any) => void}} form */
 export function actionDialog(
   instance,
@@ -139,7 +140,7 @@ export function shutdownFields(instance, values, afterwards) {
 export const protectionAlert = (instance) =>
   instance.protected && h("p", { role: "alert" }, wording.protection, " ", wording.unprotect?.(instance));
 
-/** The fields that were filled in. @param {Record<string, any>} values */
+/** The fields that were filled in or ticked, with their texts trimmed. @param {Record<string, any>} values */
 export const nonEmpty = (values) =>
   Object.fromEntries(
     Object.entries(values).map(([name, value]) => [name, value?.trim?.() ?? value]).filter(([, value]) => value),

@@ -22,7 +22,8 @@ import { loadingOrError, quiet, stateDot, withCode } from "./lists.js";
 
 const DRIVES = [0, 1];
 const BOOTS_NOTE = "It boots the ISO before its disk until you stop or restart it.";
-/** By the instance's reason. @type {Map<string, [string, string]>} */
+/** The state's dot and the headline for an ISO's download, by the instance's `reason`.
+ * @type {Map<string, [string, string]>} */
 const DOWNLOADS = new Map([
   ["iso-pending", ["waiting", "A CD drive is not ready yet"]],
   ["iso-failed", ["failed", "An ISO could not be inserted"]],
@@ -90,7 +91,8 @@ export function driverHint({ os, devices, isos, from_iso, boots_iso }) {
   ));
 }
 
-/** @param {Detail} instance @param {number} drive @param {string} name */
+/** The ISOs of both drives, with `name` in one. An empty name ejects.
+ * @param {Detail} instance @param {number} drive @param {string} name */
 const withIso = ({ isos }, drive, name) => DRIVES.map((index) => index === drive ? name : isos[index] ?? "");
 
 /** @type {Promise<unknown>} */
@@ -128,7 +130,7 @@ function bootDialog(instance) {
 /** @param {Detail} instance */
 export function insertDialog(instance, drive = 0) {
   const values = { iso: instance.isos[drive] ?? "", boots: false, force: false }, verb = bootVerb(instance);
-  const needsRestart = !instance.isos.length && verb === "Restart";
+  const hasDrives = instance.isos.length > 0, needsRestart = !hasDrives && verb === "Restart";
   const chosen = () => isosOf(instance.owner).find(({ name }) => name === values.iso);
   actionDialog(instance, () => values.boots ? verb.toLowerCase() : "media", {
     title: `Insert an ISO into drive ${drive + 1} of ${wording.nameOf(instance)}`,
@@ -151,6 +153,7 @@ export function insertDialog(instance, drive = 0) {
       values.boots
         ? nonEmpty({ boot_iso: values.iso, force: values.force })
         : nonEmpty({ isos: withIso(instance, drive, values.iso), restart: needsRestart }),
+    // `changeDrive` builds its own request from the drives' present state. `body` then serves only "Copy as command".
     send: (path, options) =>
       values.boots ? callApi(path, options) : changeDrive(instance, drive, values.iso, needsRestart),
     isReady: () => Boolean(chosen()) && isoChargeOf(instance, chosen()).isKnown,

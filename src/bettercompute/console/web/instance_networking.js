@@ -61,28 +61,36 @@ function rowsOf({ addresses, floating_addresses }, records) {
   /** @param {string} address */
   const recordOf = (address) => records?.find((record) => record.address === address || record.prefix === address);
   /** @param {string} address */
-  const ownKind = (address) =>
-    `${records ? recordOf(address) ? "Public " : "Private " : ""}IPv${address.includes(":") ? 6 : 4}`;
+  function primaryKind(address) {
+    const version = address.includes(":") ? "IPv6" : "IPv4";
+    if (!records) return version;
+    return `${recordOf(address) ? "Public" : "Private"} ${version}`;
+  }
+  const orderedFirst = /** @type {Values[]} */ (floating_addresses).toSorted((a, b) => b.ordered - a.ordered);
   const rows = [
-    ...addresses.map((/** @type {string} */ address) => ({ address, kind: ownKind(address), isPrimary: true })),
-    .../** @type {Values[]} */ (floating_addresses).toSorted((a, b) => b.ordered - a.ordered).map((
-      { address, name, ordered },
-    ) => ({ address, kind: ordered ? "Extra IPv4, ordered with the VM" : `Floating IP ${name}` })),
+    ...addresses.map((/** @type {string} */ address) => ({ address, kind: primaryKind(address), isPrimary: true })),
+    ...orderedFirst.map(({ address, name, ordered }) => ({
+      address,
+      kind: ordered ? "Extra IPv4, ordered with the VM" : `Floating IP ${name}`,
+    })),
   ].map((row) => ({ ...row, record: recordOf(row.address) }));
-  const others = (records ?? []).filter((other) => !rows.some(({ record }) => record === other));
-  return [...rows, ...others.map((record) => ({ address: record.address, kind: `In ${record.prefix}`, record }))];
+  const furtherRecords = (records ?? []).filter((other) => !rows.some(({ record }) => record === other));
+  return [
+    ...rows,
+    ...furtherRecords.map((record) => ({ address: record.address, kind: `In ${record.prefix}`, record })),
+  ];
 }
 
 /** @param {Detail} instance @param {Values[] | null} records */
 function addressTable(instance, records) {
   const bindings = macAddressesOf(instance.instance_id);
   /** @param {Values} row */
-  const blockOf = ({ address, record }) =>
+  const nullRouteOf = ({ address, record }) =>
     instance.blocks.find((/** @type {Values} */ { prefix }) =>
       prefix === record?.prefix || addressName(prefix) === address
     );
   /** @param {Values} row */
-  function kind({ address, kind, record, isPrimary }) {
+  function typeCell({ address, kind, record, isPrimary }) {
     const binding = bindings.find((candidate) => candidate.address === address);
     return [
       kind,
@@ -97,13 +105,13 @@ function addressTable(instance, records) {
       { class: "acts wraps" },
       row.record && [
         reverseNameButton(row.record),
-        blockOf(row) ? liftButton(blockOf(row).prefix) : nullRouteButton(row.record.address),
+        nullRouteOf(row) ? liftButton(nullRouteOf(row).prefix) : nullRouteButton(row.record.address),
         row.isPrimary && replaceButton(instance, row.address),
       ],
     );
   return table(rowsOf(instance, records), "address", {
-    "IP address": (row) => [inlineCopy(row.address), blockOf(row) && [" ", badge("bad", "Null-routed")]],
-    Type: kind,
+    "IP address": (row) => [inlineCopy(row.address), nullRouteOf(row) && [" ", badge("bad", "Null-routed")]],
+    Type: typeCell,
     ...records?.length && { "Reverse DNS": (/** @type {Values} */ { record }) => record && reverseName(record) },
     "": buttons,
   });

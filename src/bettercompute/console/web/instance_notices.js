@@ -30,10 +30,10 @@ const STEPS = {
 
 /** @param {Detail} instance */
 export function notices(instance) {
-  const all = isGone(instance) ? [instance.state === "deleting" && hostOffline(instance)] : [
-    hostOffline(instance),
+  const all = isGone(instance) ? [instance.state === "deleting" && hostOfflineNotice(instance)] : [
+    hostOfflineNotice(instance),
     troubleNotice(instance),
-    paidChange(instance),
+    paidChangeNotice(instance),
     workNotice(instance),
     ...conditionNotices(instance),
   ];
@@ -60,7 +60,7 @@ const hostLink = ({ node_id }) => linkTo(`Open the host ${node_id}`, `/console/n
 const accountLink = ({ owner }) => linkTo("Open the customer", customerUrl(owner));
 
 /** @param {Detail} instance */
-const hostOffline = (instance) =>
+const hostOfflineNotice = (instance) =>
   instance.host_away_since && instance.state !== "lost" && noticeWith(
     "bad",
     `Its host has been offline since ${clock(instance.host_away_since)}.`,
@@ -86,7 +86,7 @@ function troubleNotice(instance) {
       "If it hangs, force a restart.";
     return noticeWith("bad", "The guest may be frozen.", text, actionButton(instance, "forceRestart"));
   }
-  // `conditionNotices` reports a failed freeze, from a flag that outlasts the reason.
+  // `conditionNotices` reports a failed freeze from the flag `freeze_failed`, which stays after `reason` has changed.
   if (reason === "freeze-failed" || !reason && !message) return null;
   const text = [sentence(message), reason && ["Code: ", h("code", null, reason)]];
   if (reason.startsWith("disk-full")) {
@@ -113,8 +113,9 @@ const COMMAND_ADVICE = /[:;] [^:;]*`better-compute .*$/;
 /** What staff can do about a paid change, by what holds it up.
  * @param {Detail} instance @param {Record<string, string>} order @returns {any[]} advice, and then buttons */
 function fixFor(instance, { reason, message }) {
-  // If a quota keeps the VM from leaving a full host, the reason still names the host. Only the message tells.
-  switch (message.includes("It cannot migrate: the quota ") ? "over-quota" : reason) {
+  // If a quota keeps the VM from leaving a full host, `reason` still blames the host. Only `message` names the quota.
+  const isMigrationOverQuota = message.includes("It cannot migrate: the quota ");
+  switch (isMigrationOverQuota ? "over-quota" : reason) {
     case "no-free-capacity":
     case "cannot-migrate":
       return [
@@ -149,7 +150,7 @@ function fixFor(instance, { reason, message }) {
 }
 
 /** @param {Detail} instance */
-function paidChange(instance) {
+function paidChangeNotice(instance) {
   const order = pendingOrder(instance);
   if (!order) return null;
   const isBlocked = order.state === "blocked", [advice, ...buttons] = fixFor(instance, order);
@@ -198,6 +199,7 @@ function workNotice(instance) {
       noticeWith("plain", `The ${noun} finished at ${clock(ended_at)}.`, sentence(message));
   }
   const copied = step === "copying" && disks > 1 ? ` ${disks_copied} of ${disks} are done.` : "";
+  /** @type {Record<string, string>} */
   const steps = {
     ...STEPS,
     ...live && { copying: `${percent} % is copied.`, starting: "The new host is taking over." },
@@ -205,7 +207,7 @@ function workNotice(instance) {
   return noticeWith(
     "busy",
     `A ${live ? "live " : ""}${noun} has been running since ${clock(started_at)}.`,
-    [new Map(Object.entries(steps)).get(step), copied, " ", sentence(message)],
+    [steps[step], copied, " ", sentence(message)],
     actionButton(instance, "cancelWork"),
   );
 }

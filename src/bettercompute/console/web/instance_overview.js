@@ -91,12 +91,17 @@ const resources = (vm) =>
       Devices: vm.devices === "compatible" && vm.kept_devices,
       "Imported devices": vm.devices !== "compatible" && vm.kept_devices,
       Limits: joined(...Object.entries(LIMITS).map(([name, { show }]) => vm[name] && show(vm[name]))),
-      "Differs from plan": vm.overrides && joined(
-        ...Object.entries(LIMITS).map(([name, { label }]) => (vm.overrides[name] ?? null) !== null && label),
-        vm.overrides.deny_out.length + vm.overrides.lifted.length > 0 && "Blocked outbound",
-        vm.overrides.backup_plan !== null && "Backup plan",
-      ),
+      "Differs from plan": vm.overrides && overriddenSettings(vm.overrides),
     }),
+  );
+
+/** The names of the settings in which a VM differs from its plan. Null follows the plan.
+ * @param {Record<string, any>} overrides */
+const overriddenSettings = (overrides) =>
+  joined(
+    ...Object.entries(LIMITS).map(([name, { label }]) => (overrides[name] ?? null) !== null && label),
+    overrides.deny_out.length + overrides.lifted.length > 0 && "Blocked outbound",
+    overrides.backup_plan !== null && "Backup plan",
   );
 
 /** @param {Detail} instance */

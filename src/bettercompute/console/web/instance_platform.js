@@ -9,7 +9,7 @@ import { platformBody } from "./system_request.js";
 
 /** @typedef {import("./instance_dialog.js").Detail} Detail */
 
-const BITLOCKER =
+const BITLOCKER_WARNING =
   "BitLocker then asks for its recovery key. Without that key the disk stays locked, so find it, or suspend BitLocker first.";
 
 /** @param {Detail} instance */
@@ -18,7 +18,8 @@ const needsRestart = ({ state }) => ["running", "starting"].includes(state);
 /** @param {Detail} instance */
 const restartNote = (instance) => needsRestart(instance) && h("p", null, h("b", null, `The ${wording.noun} restarts.`));
 
-/** `withProfile`: only the staff may change that. @param {Detail} instance */
+/** `withProfile`: also offer the choice of Windows or other systems, which only staff may change.
+ * @param {Detail} instance */
 export function platformDialog(instance, { withProfile = true } = {}) {
   /** @type {Record<string, string>} */
   const before = {
@@ -48,12 +49,12 @@ export function platformDialog(instance, { withProfile = true } = {}) {
       h("p", null, "The guest sees other disks and another NIC, and boots only if it has their drivers."),
       instance.tpm && "tpm" in changes() && h("p", null, h("b", null, "Every key in its TPM is lost.")),
       instance.tpm && ["secure_boot", "tpm", "devices"].some((name) => name in changes()) &&
-      h("p", { role: "alert" }, BITLOCKER),
+      h("p", { role: "alert" }, BITLOCKER_WARNING),
       h(
         "div",
         { class: "acts" },
         instance.tpm && newTpmButton(instance),
-        instance.secure_boot && resetButton(instance),
+        instance.secure_boot && resetUefiButton(instance),
       ),
     ],
     body: () => ({ ...changes(), restart: true }),
@@ -66,7 +67,7 @@ export const platformFixButton = (instance) =>
   canBoot(instance) &&
   (instance.reason === "tpm-gone"
     ? newTpmButton(instance)
-    : instance.reason === "variables-unfit" && resetButton(instance));
+    : instance.reason === "variables-unfit" && resetUefiButton(instance));
 
 /** @param {Detail} instance */
 const newTpmButton = (instance) =>
@@ -75,7 +76,7 @@ const newTpmButton = (instance) =>
       title: `Give ${wording.nameOf(instance)} a new TPM`,
       button: "Replace the TPM",
       content: () => [
-        h("p", null, h("b", null, "Every key in its TPM is lost."), ` ${BITLOCKER}`),
+        h("p", null, h("b", null, "Every key in its TPM is lost."), ` ${BITLOCKER_WARNING}`),
         protectionAlert(instance) || restartNote(instance),
       ],
       body: () => ({ new_tpm: true, restart: true }),
@@ -84,13 +85,18 @@ const newTpmButton = (instance) =>
     }));
 
 /** @param {Detail} instance */
-const resetButton = (instance) =>
+const resetUefiButton = (instance) =>
   buttonIfAllowed("New UEFI variables…", SELF_SERVICE, () =>
     actionDialog(instance, "set", {
       title: `Reset the UEFI variables of ${wording.nameOf(instance)}`,
       button: "Reset",
       content: () => [
-        h("p", null, h("b", null, "Its boot entries and the keys that you have enrolled are lost."), ` ${BITLOCKER}`),
+        h(
+          "p",
+          null,
+          h("b", null, "Its boot entries and the keys that you have enrolled are lost."),
+          ` ${BITLOCKER_WARNING}`,
+        ),
         restartNote(instance),
       ],
       body: () => ({ new_variables: true, restart: true }),

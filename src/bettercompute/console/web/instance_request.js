@@ -9,7 +9,8 @@ import { counted, exactDuration, exactRate, exactSize, number, size } from "./wo
 
 /** @typedef {(value: number) => string} Write */
 
-/** The numbers of `vms/settings.py`, for the forms, their command lines and an instance's page. Empty means 0.
+/** An instance's limits, as `vms/settings.py` lists them. `read` parses a form's field, in which empty means 0. `write`
+ * is its reverse, also for the command line. `show` words the value for the instance's page.
  * @type {Record<string, {option: string, read: (text: string) => number | undefined, write: Write, label: string, hint: string, show: Write}>} */
 export const LIMITS = {
   bandwidth_bits_per_second: {
@@ -71,7 +72,7 @@ const NUMBERS = {
   gpus: ["--gpus", parseInteger, String],
   ...Object.fromEntries(Object.entries(LIMITS).map(([name, { option, read, write }]) => [name, [option, read, write]])),
 };
-/** @type {Record<string, string>} */
+/** The fields that are one text, with their options. @type {Record<string, string>} */
 const TEXTS = {
   image: "--image",
   plan: "--plan",
@@ -87,7 +88,7 @@ const TEXTS = {
 const RULES = ["allow", "deny_out"];
 const SWITCHES = ["ssh_host_only", "dedicated", "huge_pages", "protected", "suspended"];
 /** The fields that decide on which host an instance fits. */
-const PLACING = [
+const PLACEMENT_FIELDS = [
   "vcpus",
   "memory_bytes",
   "disk_bytes",
@@ -125,7 +126,7 @@ const pair = (name, value) => [name, value];
 
 /** The part of a create that decides where it goes. @param {Values} typed @returns {Values} */
 export function previewBody(typed) {
-  const { gpu_model, ...body } = createBody(Object.fromEntries(PLACING.map((name) => [name, typed[name]])));
+  const { gpu_model, ...body } = createBody(Object.fromEntries(PLACEMENT_FIELDS.map((name) => [name, typed[name]])));
   return gpu_model ? { ...body, model: gpu_model } : body;
 }
 
@@ -145,6 +146,7 @@ export const formValuesOf = (instance) =>
 export function changeBody(instance, typed) {
   /** @type {Values} */ const body = {};
   for (const [name, [, read]] of Object.entries(NUMBERS)) {
+    // An emptied field removes a limit, but leaves a size as it is.
     const before = instance[name] ?? 0, value = read(typed[name]) ?? (name in LIMITS ? 0 : before);
     if (value !== before) body[name] = value;
   }
@@ -166,15 +168,16 @@ const isoOptions = (isos) => isos.slice(0, isos.findLastIndex(Boolean) + 1).flat
 /** The command line that sends this body. @param {string} route a verb, or one with `/cancel`
  * @param {string} instance its id, or the name of a new one @param {Values} [body] */
 export function instanceCommand(route, instance, body = {}) {
+  // The route `media` has no command of its own: `set --iso` changes the drives.
   const [verb, cancel] = route.replace(/^media$/, "set").split("/");
   const option = (/** @type {string} */ name, isNegated = false) =>
     `--${isNegated ? "no-" : ""}${name.replaceAll("_", "-")}`;
   const repeated = (/** @type {string} */ flag, /** @type {string[]} */ values) =>
     values.flatMap((value) => [flag, value]);
+  const textOptions = verb === "transfer" ? { owner: "--to", reference: "--reference" } : TEXTS;
+  // One list serves all verbs: a field that the body does not have adds no option.
   const words = [
-    ...Object.entries(verb === "transfer" ? { owner: "--to", reference: "--reference" } : TEXTS).flatMap((
-      [name, flag],
-    ) => body[name] ? [flag, body[name]] : []),
+    ...Object.entries(textOptions).flatMap(([name, flag]) => body[name] ? [flag, body[name]] : []),
     ...Object.entries(NUMBERS).flatMap(([name, [flag, , write]]) => name in body ? [flag, write(body[name])] : []),
     ...repeated("--volume", ((verb === "create" ? body.volumes : body.add_volumes) ?? []).map(exactSize)),
     ...repeated("--address", body.addresses ?? []),

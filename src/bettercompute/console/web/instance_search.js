@@ -16,8 +16,10 @@ import { dayAndTime, timeZone } from "./words.js";
 
 /** @typedef {import("./instance_dialog.js").Detail} Detail */
 /** @typedef {{name: string, title: string}} Customer */
-/** @typedef {{text: string, report: import("./address_trace.js").Report | null}} Question */
-/** @typedef {{items: Detail[], customers: Customer[], uses: import("./address_trace.js").Use[], hasMore: boolean}} Answer */
+/** `report`: the IP address, port and time of an abuse report, if the text is one.
+ * @typedef {{text: string, report: import("./address_trace.js").Report | null}} Question */
+/** `items`: the VMs that match. `uses`: who has had the report's address, and when.
+ * @typedef {{items: Detail[], customers: Customer[], uses: import("./address_trace.js").Use[], hasMore: boolean}} Answer */
 
 /** A customer or a node. @typedef {{name: string, kind: string, href: string}} Other */
 
@@ -57,8 +59,9 @@ async function find({ text, report }) {
   const ofCustomers = await Promise.all(
     closestCustomers(customers, text).map(({ name }) => instancesWith({ owner: name })),
   );
-  const pages = [matching, ...ofCustomers],
-    byId = new Map(pages.flatMap(({ items }) => items).map((vm) => [vm.instance_id, vm]));
+  const pages = [matching, ...ofCustomers];
+  const byId = new Map(pages.flatMap(({ items }) => items).map((vm) => [vm.instance_id, vm]));
+  // A VM that is listed as a user of the address is not listed again.
   for (const { instance_id } of traced.uses) byId.delete(instance_id);
   const items = exactMatchesFirst([...byId.values()], text);
   const hasMore = traced.hasMore || items.length > FOUND_MAX || pages.some(({ next }) => next);
@@ -100,8 +103,8 @@ const othersNamed = (text, customers) => [
 function urlForEnter({ items, customers, uses }, text) {
   if (!uses.length) return items.length ? instanceUrl(items[0]) : othersNamed(text, customers)[0]?.href;
   const [{ instance, owner }] = uses;
-  const isOnly = uses.every((use) => use.instance === instance) && instance?.owner === owner;
-  return isOnly && instance ? instanceUrl(instance) : undefined;
+  const isOnlyUser = uses.every((use) => use.instance === instance), hasSameOwnerNow = instance?.owner === owner;
+  return isOnlyUser && hasSameOwnerNow && instance ? instanceUrl(instance) : undefined;
 }
 
 /** @param {Answer} answer @param {Question} question */

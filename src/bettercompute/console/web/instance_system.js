@@ -32,7 +32,7 @@ export function imageChoice(values, owner, { except = "", installers = false } =
   const images = /** @type {Image[]} */ (reading.value.items)
     .filter((image) => (!image.owner || image.owner === owner) && image.name !== except && image.format !== "ramdisk");
   const isos = (installers ? isosOf(owner) : []).map(imageOption);
-  const plain = [
+  const imagesAndIsos = [
     ...images.map(imageOption),
     ...isos.map(({ value, text }) => ({ value, text: `ISO: ${text}` })),
   ];
@@ -44,8 +44,10 @@ export function imageChoice(values, owner, { except = "", installers = false } =
   if (values.clone_of && !backups.some(({ value }) => value === values.clone_of)) {
     backups.push({ value: values.clone_of, text: `backup ${values.clone_of}` });
   }
-  if (![...plain, ...backups].some(({ value }) => value === values.image)) values.image = plain[0]?.value ?? "";
-  if (plain.length || backups.length) return choice("Image", values, "image", [...plain, ...backups]);
+  if (![...imagesAndIsos, ...backups].some(({ value }) => value === values.image)) {
+    values.image = imagesAndIsos[0]?.value ?? "";
+  }
+  if (imagesAndIsos.length || backups.length) return choice("Image", values, "image", [...imagesAndIsos, ...backups]);
   return quiet(withCode(`There is no ${except ? "other " : ""}image. Add one under “Images”.`));
 }
 
@@ -93,7 +95,9 @@ export const systemFields = (values, owner) => [
 export function installerFields(values, owner) {
   const others = isosOf(owner).filter(({ name }) => name !== values.image), windows = isWindows(values);
   const isSecondIsoGone = values.second_iso && !others.some(({ name }) => name === values.second_iso);
-  if (values.second_iso_for !== values.image || isSecondIsoGone) {
+  // The default is set once for each chosen installer, so that later drawings do not undo the user's choice.
+  const hasInstallerChanged = values.second_iso_for !== values.image;
+  if (hasInstallerChanged || isSecondIsoGone) {
     values.second_iso = windows && others.find(({ name }) => name.includes("virtio"))?.name || "";
     values.second_iso_for = values.image;
   }
@@ -123,20 +127,20 @@ export const firstPasswordField = (values) =>
  * `hasKeptDevices`: an imported VM keeps its devices. `hostDecides`: nested virtualization may stay unset.
  * @param {Values} values @param {{unset?: string, hasKeptDevices?: boolean, hostDecides?: boolean}} [options] */
 export function platformFields(values, { unset = "", hasKeptDevices = false, hostDecides = false } = {}) {
-  const first = unset ? [{ value: "", text: unset }] : [];
+  const unsetOption = unset ? [{ value: "", text: unset }] : [];
   return [
     fieldRow(
-      choice("Secure Boot", values, "secure_boot", [...first, "on", "off"]),
-      choice("TPM 2.0", values, "tpm", [...first, "on", "off"]),
+      choice("Secure Boot", values, "secure_boot", [...unsetOption, "on", "off"]),
+      choice("TPM 2.0", values, "tpm", [...unsetOption, "on", "off"]),
       choice("Nested virtualization", values, "nested", [
-        ...hostDecides ? [{ value: "", text: "default" }] : first,
+        ...hostDecides ? [{ value: "", text: "default" }] : unsetOption,
         "on",
         "off",
       ]),
     ),
     fieldRow(
       !hasKeptDevices && choice("Disks and NIC", values, "devices", [
-        ...first,
+        ...unsetOption,
         { value: "virtio", text: "virtio: fast" },
         { value: "compatible", text: "compatible: needs no drivers" },
       ]),

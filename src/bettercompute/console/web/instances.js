@@ -15,13 +15,13 @@ import { withQuery } from "./lists.js";
 
 /** The states that need somebody's attention. */
 export const BROKEN = new Set(["failed", "lost"]);
-// One slow read must not blind the page just after an incident.
+// The pause after a slow read is capped, so that the page stays current during an incident.
 const PAUSE_MS_MAX = 5_000;
 // After a long pause, deleted rows may have left the database, and no change would name them.
 const TAG_LASTS_MS = 3_600_000;
 
-/** A list that is kept up to date by polling. Each answer has a `tag`, for which the next one has only the changes.
- * An empty tag asks for the whole list. @template Item */
+/** A list that is kept up to date by polling. Each answer has a `tag`. A request with that tag gets only the changes
+ * since then, and one with an empty tag gets the whole list. @template Item */
 export class Feed {
   /** @type {Map<string, Item>} */ items = new Map();
   /** Rises with each change, so that views know what they have counted already. */
@@ -60,7 +60,9 @@ export class Feed {
 
   async #refresh() {
     const began_ms = Date.now();
-    [this.#isReading, this.#isReadWanted, this.#due_ms] = [true, false, began_ms + EVERY_MS];
+    this.#isReading = true;
+    this.#isReadWanted = false;
+    this.#due_ms = began_ms + EVERY_MS;
     this.#freshness.asked();
     // The changes do not say when a node enters or leaves the token's scope, so the list is then read whole.
     const scope = frame.me?.labels ? [...fleet.nodes.keys()].join() : "";
@@ -71,13 +73,16 @@ export class Feed {
       for (const [id, item] of changed) this.items.set(id, item);
       for (const id of gone) this.items.delete(id);
       if (whole || gone.length || changed.length) this.version++;
-      [this.#tag, this.#scope, this.failure] = [tag, scope, null];
+      this.#tag = tag;
+      this.#scope = scope;
+      this.failure = null;
       this.#freshness.answered();
       const pause_ms = Math.min(PAUSE_MS_MAX, this.#pausePerRead * (Date.now() - began_ms));
       this.#due_ms = Math.max(this.#due_ms, Date.now() + pause_ms);
     } catch (failure) {
-      // The control plane may come back with a restored database.
-      [this.#tag, this.failure] = ["", /** @type {import("./api.js").Failure} */ (failure)];
+      // The control plane may come back with a restored database, so the next read is of the whole list.
+      this.#tag = "";
+      this.failure = /** @type {import("./api.js").Failure} */ (failure);
       this.#freshness.failed(this.failure);
     }
     this.#isReading = false;

@@ -33,12 +33,12 @@ import { clock, counted, number, size, utc } from "./words.js";
 
 /** The search keys that match an instance's own fields. All others match its host. */
 const INSTANCE_KEYS = ["name", "owner", "state", "reason", "image"];
-/** The heads that are not their columns' names in the URL. @type {Record<string, string>} */
+/** The columns' headings, where they differ from their names in the URL. @type {Record<string, string>} */
 const HEADS = { state: "Status", owner: "Customer", address: "IP address" };
 const CUSTOMERS_MAX = 100, HOSTS_NAMED_MAX = 4;
 const compare = new Intl.Collator("en", { numeric: true }).compare;
 
-/** The customers whose titles have the box's words. Rows carry no titles, so the API looks for them.
+/** The customers whose titles match the search. A row has only its customer's account name, so the API finds them.
  * @type {Preview<{items: {name: string}[], next?: string}>} */
 const customersByTitle = new Preview(() => {
   const text = urlParam("find").trim(), { requirements, words } = parse(text);
@@ -48,15 +48,15 @@ const customersByTitle = new Preview(() => {
   return await callApi(withQuery("/v1/customers", { search, limit: String(CUSTOMERS_MAX) }));
 });
 
-/** The last search's result, which is reused while `key` stays the same. `chosen`: the instances to highlight, or null
+/** The last search's result, which is reused while `key` stays the same. `highlighted` is null
  * if the text selects only hosts. `conditions`: for each condition, an entry for each instance that is in it.
- * @type {{key: string, searchKey: string, problem: string, found: Instance[], chosen: Set<Instance> | null, hosts: Host[], notRunning: number, broken: number, conditions: Map<object, unknown[]>}} */
+ * @type {{key: string, searchKey: string, problem: string, found: Instance[], highlighted: Set<Instance> | null, hosts: Host[], notRunning: number, broken: number, conditions: Map<object, unknown[]>}} */
 let result = {
   key: "",
   searchKey: "",
   problem: "",
   found: [],
-  chosen: null,
+  highlighted: null,
   hosts: [],
   notRunning: 0,
   broken: 0,
@@ -96,6 +96,7 @@ function search(text) {
   /** @type {Map<string, boolean>} */ const hostMatches = new Map();
   /** @param {string} id */
   function isWantedHost(id) {
+    // `host=` is matched as if it were a label. A host that the fleet lacks has no other fields.
     const node = fleet.nodes.get(id) ??
       { id, state: "", since_ms: 0, site: "", role: "", address: "", flags: 0, labels: {} };
     if (!hostMatches.has(id)) {
@@ -104,7 +105,7 @@ function search(text) {
     return !problem && hostMatches.get(id);
   }
   /** @param {Instance} vm */
-  const hasWords = (vm) =>
+  const matchesWords = (vm) =>
     owners.has(vm.owner) ||
     words.every((word) =>
       [vm.name, vm.title.toLowerCase(), vm.owner.toLowerCase(), vm.node_id].some((text) => text.includes(word)) ||
@@ -112,7 +113,7 @@ function search(text) {
     );
   /** @param {Instance} vm */
   const isWanted = (vm) =>
-    (!names || names.has(vm.name) || names.has(vm.node_id)) && hasWords(vm) &&
+    (!names || names.has(vm.name) || names.has(vm.node_id)) && matchesWords(vm) &&
     ofInstance.every(({ key, values, negated }) =>
       valuesOf(vm, key).some((value) => values ? values.includes(value) : value !== "") !== negated
     );
@@ -122,7 +123,7 @@ function search(text) {
     searchKey,
     problem,
     found,
-    chosen: ofInstance.length || words.length || names ? new Set(found) : null,
+    highlighted: ofInstance.length || words.length || names ? new Set(found) : null,
     hosts: [...hosts.items.values()].filter((host) => isHost(host) && isWantedHost(host.node_id)),
     notRunning: found.filter(({ state }) => state !== "running").length,
     broken: found.filter(({ state }) => BROKEN.has(state)).length,
@@ -133,7 +134,7 @@ function search(text) {
 export function instancesPage() {
   const unread = [instances, hosts].map((feed) => feed.watch()).find((feed) => !feed.isRead);
   if (unread) return [pageHead("Instances"), loadingOrError(unread)];
-  const text = urlParam("find"), { found, chosen, hosts: shown } = search(text), form = createPanel();
+  const text = urlParam("find"), { found, highlighted, hosts: shown } = search(text), form = createPanel();
   const canCreate = [...hosts.items.values()].some((host) => host.enabled && isHost(host));
   /** A click on a column of several hosts searches for them. One on an enabled host creates a VM there.
    * @param {import("./host_columns.js").Column} column */
@@ -160,7 +161,7 @@ export function instancesPage() {
         { key: "instances" },
         searchError(result.problem),
         troubles(text),
-        shown.length > 0 && hostCapacityPanel(shown, { text, found: chosen, proposal: proposal(), pick }),
+        shown.length > 0 && hostCapacityPanel(shown, { text, found: highlighted, proposal: proposal(), pick }),
         found.length
           ? instanceTable(found, result.searchKey)
           : panel("", {}, instances.items.size ? noMatch(text) : noInstances(canCreate)),
@@ -189,7 +190,7 @@ const noMatch = (text) =>
 
 /** @param {string} text */
 function summary(text) {
-  const { found, chosen, notRunning } = result, all = counted(instances.items.size, "instance");
+  const { found, highlighted, notRunning } = result, all = counted(instances.items.size, "instance");
   const count = `${text.trim() ? `${number(found.length)} of ${all}` : all}${
     notRunning ? `, ${number(notRunning)} not running` : ""
   }.`;
@@ -200,7 +201,7 @@ function summary(text) {
   const inUse = result.hosts.filter((host) => host.enabled || host.instances > 0);
   const sum = (/** @type {"total" | "free"} */ part) => inUse.reduce((sum, host) => sum + host[part][measure], 0);
   const total = sum("total");
-  if (!total || chosen || !found.length) return count;
+  if (!total || highlighted || !found.length) return count;
   const share = Math.round(100 * (1 - sum("free") / total));
   return `${count} ${share || "Under 1"}\u00a0% of ${name} ${measure === "vcpus" ? "are" : "is"} sold.`;
 }
@@ -210,14 +211,14 @@ function troubles(text) {
   const { broken, conditions } = result;
   const offline = result.hosts.filter(({ away_since }) => away_since).map((host) => host.node_id);
   /** @param {string} part @param {string} words */
-  const narrowing = (part, words) =>
+  const filterLink = (part, words) =>
     h("a", { href: urlWith({ find: text.includes(part) ? text : [text.trim(), part].filter(Boolean).join() }) }, words);
   const lines = [
-    broken > 0 && [stateDot("failed"), narrowing("state in (failed,lost)", `Failed or lost: ${number(broken)}`)],
+    broken > 0 && [stateDot("failed"), filterLink("state in (failed,lost)", `Failed or lost: ${number(broken)}`)],
     ...CONDITIONS.map((condition) =>
       conditions.has(condition) && [
         h("i", { class: condition.tone }),
-        narrowing(`state=${condition.name}`, `${condition.text}: ${number(conditions.get(condition)?.length ?? 0)}`),
+        filterLink(`state=${condition.name}`, `${condition.text}: ${number(conditions.get(condition)?.length ?? 0)}`),
         condition.name === "host-offline" && h("span", null, nodeLinks(offline, undefined, HOSTS_NAMED_MAX)),
       ]
     ),
@@ -226,10 +227,12 @@ function troubles(text) {
   return lines.length > 0 && notice("plain", h("ul", { class: "tally" }, lines.map((line) => h("li", null, line))));
 }
 
-/** @param {Instance} vm */
+/** The more urgent an instance is, the higher it stands in the table. @param {Instance} vm */
 function urgency(vm) {
-  const [worst] = conditionsOf(vm);
-  return BROKEN.has(vm.state) ? 4 : worst?.tone === "bad" ? 3 : worst ? 2 : Number(vm.state !== "running");
+  const [worstCondition] = conditionsOf(vm);
+  if (BROKEN.has(vm.state)) return 4;
+  if (worstCondition) return worstCondition.tone === "bad" ? 3 : 2;
+  return vm.state === "running" ? 0 : 1;
 }
 
 const table = new LongTable({
@@ -257,15 +260,13 @@ const REASONS_SHOWN_AS_BADGES = ["", "guest-frozen", "freeze-failed", "host-lost
 
 /** @param {Instance[]} found @param {string} text what they were found by @param {string[]} [without] columns */
 export function instanceTable(found, text, without = []) {
-  /** @type {Record<string, (one: Instance) => any>} */
+  /** @type {Record<string, (vm: Instance) => any>} */
   const columns = {
     name: ({ id, name, title }) => [
       h("a", { class: "name", href: `/console/instances/${id}`, title: title || null }, title || name),
       title && title !== name && h("span", { class: "quiet title" }, name),
     ],
-    state: (
-      vm,
-    ) => [
+    state: (vm) => [
       statusBadge(vm),
       !REASONS_SHOWN_AS_BADGES.includes(vm.reason) && h("span", { class: "quiet" }, ` ${vm.reason}`),
     ],

@@ -16,7 +16,7 @@ const LOOPBACK = /\/\/(localhost|127\.[\d.]+|\[::1\])([:/]|$)/;
 const values = { name: "", site: "", labels: "", uses: "1" };
 /** The token with its secret, which the API shows once. @type {any} */
 let created = null;
-/** The answer of /v1/install, or why the page shows the manual's steps. @type {any} */
+/** The answer of /v1/install, with its `command`. Or `{why}`: the reason to show the manual steps. @type {any} */
 let installer = null;
 let isBusy = false, error = "";
 
@@ -32,7 +32,8 @@ export function joinPage() {
 async function onsubmit(event) {
   event.preventDefault();
   if (isBusy) return;
-  [isBusy, error] = [true, ""];
+  isBusy = true;
+  error = "";
   try {
     const body = {
       node_id: values.name.trim() || null,
@@ -73,8 +74,9 @@ const form = () =>
 
 function waitingView() {
   /** @type {any[]} */ const tokens = read("/v1/tokens", 2_000).value?.items ?? [];
-  const onclick = () => {
-    [created, values.name] = [null, ""];
+  const addAnother = () => {
+    created = null;
+    values.name = "";
     draw();
   };
   return h(
@@ -88,7 +90,7 @@ function waitingView() {
       { "aria-live": "polite" },
       progress(tokens.find(({ token_id }) => token_id === created.token_id) ?? created),
     ),
-    h("p", null, h("button", { onclick }, "Add another")),
+    h("p", null, h("button", { onclick: addAnother }, "Add another")),
   );
 }
 

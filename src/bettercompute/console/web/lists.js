@@ -43,7 +43,7 @@ const inDialogWords = (text) => Object.entries(DIALOG_WORDS).reduce((said, pair)
 
 /** A text of the API, with its backticks as `<code>` and its times in the page's zone. @param {string} text */
 export const withCode = (text) =>
-  text.split("`").map((part, index) => index % 2 ? h("code", null, part) : withLocalTimes(inDialogWords(part)));
+  text.split("`").map((part, index) => index % 2 === 1 ? h("code", null, part) : withLocalTimes(inDialogWords(part)));
 
 /** What stands in for an answer that has not come. @param {{failure: Error | null}} reading */
 export const loadingOrError = ({ failure }) =>
@@ -61,7 +61,7 @@ export const json = (value) => pre(JSON.stringify(value, null, 2));
 
 /** @typedef {import("./parts.js").Tone} Tone */
 
-const STATES = {
+const STATES_BY_TONE = {
   bad: "damaged,declared lost,failed,failing,fenced,halted,lost,rejected,unreachable",
   warn: "disabled,disconnected,drained,draining,expired,paused,suspended,warning",
   good: "active,connected,deployed,live,ok,running,succeeded,taken,verified",
@@ -69,7 +69,7 @@ const STATES = {
   plain: "cancelled,deleted,inspected,joined,new,off,stopped,stored,wiped",
 };
 const TONES = new Map(
-  Object.entries(STATES).flatMap(([tone, states]) => states.split(",").map((state) => [state, tone])),
+  Object.entries(STATES_BY_TONE).flatMap(([tone, states]) => states.split(",").map((state) => [state, tone])),
 );
 
 /** @param {string} state as the API names it */
@@ -189,14 +189,18 @@ export function pagedList(path, empty, view, { isUnpaged = false, isPaused = fal
   const pagePath = isUnpaged ? path : withQuery(path, { after, ...cursorField && { limit: String(PAGE_ROWS) } });
   const reading = read(pagePath, isPaused ? Infinity : undefined), { value } = reading;
   if (!value) return loadingOrError(reading);
-  const end = Number(after) + PAGE_ROWS;
-  const { items, next } = isUnpaged
-    ? { items: value.slice(Number(after), end), next: value.length > end && end }
-    : cursorField
-    ? { items: value, next: value.length === PAGE_ROWS && value.at(-1)[cursorField] }
-    : value;
+  const { items, next } = isUnpaged ? cutPage(value, Number(after)) : cursorField ? asPage(value, cursorField) : value;
   return [items.length ? view(items) : quiet(next ? "Nothing on this page." : empty), pageLinks(next)];
 }
+
+/** @param {any[]} all @param {number} start */
+function cutPage(all, start) {
+  const end = start + PAGE_ROWS;
+  return { items: all.slice(start, end), next: all.length > end && end };
+}
+
+/** A full page may have another after it. @param {any[]} items @param {string} cursorField */
+const asPage = (items, cursorField) => ({ items, next: items.length === PAGE_ROWS && items.at(-1)[cursorField] });
 
 const toTop = () => document.querySelector("main")?.scrollTo(0, 0);
 

@@ -30,14 +30,17 @@ export class LongTable {
     return key ? { key, isDescending: key !== urlParam("sort") } : null;
   }
 
-  /** While somebody works in the table, its rows keep their places and new ones go to the end.
-   * @param {Item[]} found @param {{text: string, version: number, isUsed?: boolean}} by what they were found */
+  /** Update `order`. While somebody works in the table, its rows keep their places and new ones go to the end.
+   * `text` and `version`: the search and the data that `found` comes from. `isUsed`: keep the order without a pointer
+   * or the focus in the table, as for a selection.
+   * @param {Item[]} found @param {{text: string, version: number, isUsed?: boolean}} options */
   arrange(found, { text, version, isUsed = false }) {
     const searchKey = JSON.stringify([text, this.#sorted]), before = this.#arranged;
     isUsed ||= document.querySelector(".table:hover, .table tbody:focus-within") !== null;
     const isFrozen = isUsed && searchKey === before.searchKey;
-    const wasReleased = before.isFrozen && !isFrozen;
-    if (searchKey === before.searchKey && version === before.version && !wasReleased) return;
+    const hasThawed = before.isFrozen && !isFrozen;
+    if (searchKey === before.searchKey && version === before.version && !hasThawed) return;
+    // A return from another view restores the scroll position, unless the search has changed.
     if (searchKey !== before.searchKey && !this.#element?.isConnected) this.#top_px = 0;
     this.#arranged = { searchKey, version, isFrozen };
     this.order = isFrozen
@@ -49,7 +52,7 @@ export class LongTable {
   #inOrder(found) {
     if (!this.#sorted) return found.toSorted(this.options.defaultOrder);
     const { key, isDescending } = this.#sorted;
-    // The collator would take "1,024" for two numbers. The URL may name a column that there is not.
+    // The collator would take "1,024" for two numbers, so the comma goes. An unknown column in the URL sorts as "".
     const sortText = (/** @type {Item} */ item) =>
       String(this.options.sortText(item, key) ?? "").replaceAll(/(?<=\d),(?=\d{3}\b)/g, "");
     return found.map((item) => ({ item, text: sortText(item) }))
@@ -74,7 +77,7 @@ export class LongTable {
     const mounted = (/** @type {Element} */ element) => {
       this.#element = element;
       const top = this.#top_px;
-      // Once it is in the page.
+      // The element cannot scroll before the drawing has put it into the page.
       queueMicrotask(() => element.scrollTo({ top }));
     };
     const first = Math.max(0, Math.min(scrolled - OVERSCAN_ROWS, order.length - rowCount));
@@ -120,12 +123,12 @@ export function tableKeys(event) {
   event.preventDefault();
   const index = Math.max(0, Math.min(order.length - 1, order.indexOf(table.current) + by));
   table.current = order[index];
-  // The head covers the first row of what is scrolled.
+  // The sticky head takes the height of one row, so the bottom needs two.
   const top = index * ROW_PX, bottom = top + 2 * ROW_PX + 4;
   if (top < place.scrollTop) place.scrollTop = top;
   else if (bottom > place.scrollTop + place.clientHeight) place.scrollTop = bottom - place.clientHeight;
   draw();
-  // After the rows are there.
+  // Only visible rows are drawn, so the row's element may exist only after this drawing.
   queueMicrotask(() => {
     const row = place.querySelector(`tr[data-id="${CSS.escape(table.current)}"]`);
     row?.querySelector("a")?.focus({ preventScroll: true });

@@ -63,6 +63,7 @@ class WorkflowForm {
   #whyInUse = new Map();
   /** @type {Preview<{machines: Planned[], image: {sha256: string} | null, approvals_required: number}>} */
   #plan = new Preview(() => this.#request(), async (body) => {
+    // With `interrupt`, the dry run also plans machines that are in use. `#boundRequest` sets the real value.
     const plan = await callApi(PATH, {
       method: "POST",
       body: { ...body, interrupt: this.action !== "check", dry_run: true },
@@ -104,7 +105,7 @@ class WorkflowForm {
     });
   }
 
-  get #interrupts() {
+  get #hasTickedMachineInUse() {
     return [...this.ticked].some((name) => this.inUse.has(name));
   }
 
@@ -113,7 +114,7 @@ class WorkflowForm {
   }
 
   get #needsConfirmation() {
-    return this.ticked.size > 0 && (this.#writesDisks || this.#interrupts);
+    return this.ticked.size > 0 && (this.#writesDisks || this.#hasTickedMachineInUse);
   }
 
   get #textToConfirm() {
@@ -143,15 +144,15 @@ class WorkflowForm {
     };
   }
 
-  /** The request, bound to the disks and the image that were shown. */
+  /** The request, with the disks and the image's hash that were shown, so that it can apply to no others. */
   #boundRequest() {
     const plan = this.#plan.current;
     if (!plan) throw new Error("The form has changed: wait for its disks.");
-    const named = plan.machines.map(({ name, disks }) => [name, disks.map(({ id }) => id || "unnamed")]);
+    const diskIds = plan.machines.map(({ name, disks }) => [name, disks.map(({ id }) => id || "unnamed")]);
     return {
       ...this.#request(),
-      interrupt: this.#interrupts,
-      disks_by_machine: this.#writesDisks ? Object.fromEntries(named) : {},
+      interrupt: this.#hasTickedMachineInUse,
+      disks_by_machine: this.#writesDisks ? Object.fromEntries(diskIds) : {},
       image_sha256: plan.image?.sha256 ?? "",
     };
   }
@@ -169,7 +170,7 @@ class WorkflowForm {
       ...stay ? ["--stay"] : [],
       ...body.burn_in_ms ? ["--burn-in", durationText(body.burn_in_ms)] : [],
       ...start === "kexec" ? ["--start", start] : [],
-      ...this.#interrupts ? ["--interrupt"] : [],
+      ...this.#hasTickedMachineInUse ? ["--interrupt"] : [],
     ]);
     const files = ["user_data", "network_config"].filter((name) => body[name]).map((name) =>
       ` --${name.replace("_", "-")} <(${shellLine(["printf", "%s", this.values[name]])})`
@@ -182,14 +183,15 @@ class WorkflowForm {
     plan.watch();
     const planned = new Map(plan.current?.machines.map((machine) => [machine.name, machine]));
     const used = names.filter((name) => inUse.has(name));
-    const loses = this.#writesDisks ? "lose all data on these disks" : "restart";
+    const consequence = this.#writesDisks ? "lose all data on these disks" : "restart";
     return [
       h("div", { class: "part" }, this.#fields()),
       h(
         "div",
         { key: "plan", class: "plan" },
         this.#list(names.filter((name) => !inUse.has(name)), planned),
-        used.length > 0 && [h("b", null, `In use. If you select them, they ${loses}.`), this.#list(used, planned)],
+        used.length > 0 &&
+          [h("b", null, `In use. If you select them, they ${consequence}.`), this.#list(used, planned)],
         this.count > MACHINES_MAX && quiet(`These are the first ${number(MACHINES_MAX)} of ${number(this.count)}.`),
         h("p", { class: "alarm", "aria-live": "polite", hidden: !plan.problem }, withCode(plan.problem)),
         Boolean(plan.value?.approvals_required) && quiet("No machine goes down before the approvers have signed."),

@@ -35,6 +35,7 @@ export function machinePage(name) {
   const path = `/v1/machines/${name}`, reading = read(path, EVERY_MS);
   /** @type {Detail} */ const machine = reading.value;
   if (!machine) {
+    // The records of a machine's wipes stay after it is removed.
     return [pageHead(name, { back: BACK }), loadingOrError(reading), reading.failure?.status === 404 && erasures(path)];
   }
   const { image, tenant, in_ramdisk, workflow } = machine;
@@ -179,7 +180,7 @@ const erasures = (path) =>
 /** @param {Detail} machine */
 function confirmDialog({ name, state, tenant }) {
   const values = { holder: "listed", tenant: "" };
-  const isRented = () => values.holder === "tenant", isOwn = () => values.holder === "own";
+  const isRented = () => values.holder === "tenant", isForOwnUse = () => values.holder === "own";
   formDialog(`Confirm ${name}`, {
     button: "Confirm",
     content: () => [
@@ -198,12 +199,12 @@ function confirmDialog({ name, state, tenant }) {
     command: () =>
       shellLine([
         ...["better-compute", "machines", "confirm", name],
-        ...isRented() ? ["--owner", values.tenant.trim()] : isOwn() ? ["--no-owner"] : [],
+        ...isRented() ? ["--owner", values.tenant.trim()] : isForOwnUse() ? ["--no-owner"] : [],
       ]),
     submit: (key) =>
       callApi("/v1/machine-confirmations", {
         method: "POST",
-        body: { machines: [name], own: isOwn(), tenant: isRented() ? values.tenant.trim() : null },
+        body: { machines: [name], own: isForOwnUse(), tenant: isRented() ? values.tenant.trim() : null },
         key,
       }),
   });

@@ -44,7 +44,7 @@ export function machinesPage() {
   if (!machines.watch().isRead) return [pageHead("Machines"), loadingOrError(machines)];
   const text = urlParam("find"), problem = problemOf(text);
   const found = problem ? [] : search(text), rollout_ids = currentRollouts(found);
-  const rows = found.flatMap(({ name, boot_step, workflow }) =>
+  const currentWorkflows = found.flatMap(({ name, boot_step, workflow }) =>
     workflow && rollout_ids.includes(workflow.rollout_id) ? { ...workflow, name, boot_step } : []
   );
   const add = mainButtonIfAllowed("Import…", ADMIN, importDialog);
@@ -68,7 +68,7 @@ export function machinesPage() {
       "bad",
       h("p", null, "Not rented out because of a failed hardware check: ", nodeLinks(failed, machineLink, 6)),
     ),
-    rackProgress(rows),
+    rackProgress(currentWorkflows),
     unknownMachines(),
     found.length > 0 && machineTable(found, text),
   ];
@@ -96,12 +96,12 @@ const problemOf = (text) =>
  * @param {string} text */
 function search(text) {
   const { requirements, words, names } = parse(text, (name) => machines.items.has(name));
-  const own = MACHINE_KEYS.filter((key) =>
+  const searchedFields = MACHINE_KEYS.filter((key) =>
     requirements.some((requirement) => requirement.key === key) && !isLabel(key, machines.items)
   );
   return [...machines.items.values()].filter((machine) => {
-    const values = own.map((key) => [key, machine[key === "customer" ? "tenant" : key]]).filter(([, value]) => value);
-    const labels = { ...machine.labels, ...Object.fromEntries(values) };
+    const fields = searchedFields.map((key) => [key, machine[key === "customer" ? "tenant" : key]]);
+    const labels = { ...machine.labels, ...Object.fromEntries(fields.filter(([, value]) => value)) };
     const asNode = { ...machine, labels, since_ms: 0, role: "", address: machine.mac, flags: 0 };
     return matchesSearch(asNode, { requirements, words: [], names }) &&
       words.every((word) =>
@@ -114,6 +114,7 @@ function search(text) {
 
 /** The rollouts that are at work, the newest first, or else the last one. @param {Machine[]} found */
 function currentRollouts(found) {
+  // Rollout ids begin with their time, so they sort by age.
   const idsOf = (/** @type {Machine[]} */ some) =>
     [...new Set(some.flatMap(({ workflow }) => workflow?.rollout_id ?? []))].sort().reverse();
   const open = idsOf(found.filter(isBusy));
@@ -124,14 +125,10 @@ function currentRollouts(found) {
 function headline(found, rollout_id) {
   if (!found.length) return "No machine matches";
   const members = found.filter(({ workflow }) => workflow && workflow.rollout_id === rollout_id);
-  const workflow = members.find(isBusy)?.workflow, failed = (workflow ? members : found).filter(hasFailed).length;
+  // While the rollout is at work, the headline is about its machines. Afterwards it is about all that were found.
+  const workflow = members.find(isBusy)?.workflow;
+  const failed = (workflow ? members : found).filter(hasFailed).length;
   const failures = failed > 0 && `, ${number(failed)} ${failed === 1 ? "has" : "have"} failed`;
-  /** @param {number} count @param {string} all @param {string} done */
-  const share = (
-    count,
-    all,
-    done,
-  ) => [number(count), ` of ${all} ${count === 1 || all.startsWith("1 ") ? "is" : "are"} ${done}`];
   if (!workflow) {
     const deployed = found.filter(({ state }) => state === "deployed").length;
     return [share(deployed, counted(found.length, "machine"), "deployed"), failures];
@@ -151,6 +148,12 @@ function headline(found, rollout_id) {
       ? `; ${rollout.state}`
       : rollout?.approvals_required > 0 && "; awaiting approval",
   ];
+}
+
+/** Such as "3 of 8 machines are deployed". @param {number} count @param {string} all @param {string} done */
+function share(count, all, done) {
+  const isSingular = count === 1 || all.startsWith("1 ");
+  return [number(count), ` of ${all} ${isSingular ? "is" : "are"} ${done}`];
 }
 
 function unknownMachines() {
@@ -178,7 +181,7 @@ function unknownMachines() {
   );
 }
 
-/** @type {Record<string, (one: Machine) => any>} */
+/** @type {Record<string, (machine: Machine) => any>} */
 const COLUMNS = {
   name: ({ name }) => h("a", { href: `/console/machines/${name}` }, name),
   state: machineBadges,
