@@ -116,8 +116,9 @@ async def confirm_machines(
         )
         shapes = []
         for machine in confirmed:
-            tenants = {"tenant": machine.tenant or None, "former_tenant": machine.former_tenant or None}
-            shapes.append(ConfirmedShape(**asdict(machine) | tenants))
+            fields = asdict(machine)
+            fields.update(tenant=machine.tenant or None, former_tenant=machine.former_tenant or None)
+            shapes.append(ConfirmedShape(**fields))
         return ConfirmAnswer(machines=shapes)
 
     return await once(ConfirmAnswer, work)

@@ -234,7 +234,8 @@ async def running(transaction: Transaction, *, rollout_id: str) -> list[RunningM
     found = []
     for row in await transaction.fetch("machine_workflows.running", rollout_id=rollout_id):
         data = json_columns.decode(row["data"])
-        values = dict(row) | {"workflow": _workflow(dict(row), data), "progress": progress_in(data["progress"])}
+        values = dict(row)
+        values.update(workflow=_workflow(dict(row), data), progress=progress_in(data["progress"]))
         found.append(RunningMachine(**{name: values[name] for name in RunningMachine.__dataclass_fields__}))
     return found
 

@@ -76,7 +76,7 @@ class Site:
             signing = worker_signing(self.folder, world=WORLD) if self.purpose is Purpose.COMMAND_ROOT else None
             service = RotationService(None, keys=lambda: held, installation=None, signing=signing, world=WORLD)
             service._require_private_key(self.purpose, body["key_sha256"])
-            service._require_companion(self.keys, body["key_sha256"])
+            service._require_join_encryption_key(self.keys, body["key_sha256"])
             self.keys = rotation.switch(self.keys, self.purpose, key_sha256=body["key_sha256"], dependents=Dependents())
         else:
             self.keys = rotation.retire(self.keys, self.purpose, dependents=Dependents(now_ms=2**42))

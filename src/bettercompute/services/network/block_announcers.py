@@ -106,7 +106,7 @@ async def _plan(
     # The number of routes of each host, including the ones that this plan adds.
     loads: dict[str, int] = {}
 
-    async def eligible_hosts(selector: str, *, only_announcers: bool) -> Collection[str]:
+    async def eligible_hosts(queries: Queries, selector: str, *, only_announcers: bool) -> Collection[str]:
         """Return the hosts that can announce a network's routes, and enter them in `loads`."""
         if (key := (selector, only_announcers)) not in cache:
             needed = [*_CAPABLE, *(selectors.parse(selector) if selector else ())]
@@ -126,11 +126,11 @@ async def _plan(
         # A retired address is in no range any more, so it falls back to the network that it was leased from.
         network = next((network for network in all_networks if network.contains(prefix)), by_name.get(leased_from))
         selector = "" if network is None else network.selector
-        hosts = await eligible_hosts(selector, only_announcers=True)
+        hosts = await eligible_hosts(queries, selector, only_announcers=True)
         # Blocks can last for months, so the whole fleet is searched only while one lacks an announcer.
         healthy_count = sum(announcer.block is not None and announcer.node_id in hosts for announcer in present[prefix])
         if healthy_count < _ANNOUNCERS_PER_BLOCK:
-            hosts = await eligible_hosts(selector, only_announcers=False)
+            hosts = await eligible_hosts(queries, selector, only_announcers=False)
         plan[prefix] = _choose(blocked[prefix], present[prefix], hosts, loads)
     return plan
 
