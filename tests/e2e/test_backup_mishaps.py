@@ -45,7 +45,7 @@ def test_a_dump_replaces_a_damaged_database_whole_or_not_at_all(tmp_path, old, n
         db(old, "backup", dump)
         old.save(2)
     with monkeypatch.context() as patch:
-        patch.setattr(backup, "_finish", interrupt)
+        patch.setattr(backup, "_finish_restore", interrupt)
         assert "was interrupted" in db(old, "restore", dump, "--replace", check=False).stderr
     with old.running():
         assert old.ask("SELECT n FROM numbers ORDER BY n") == [(1,), (2,)]

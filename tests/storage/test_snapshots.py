@@ -204,7 +204,7 @@ async def test_a_snapshot_of_many_disks_gets_more_time(storage, monkeypatch):
     await storage.add_pool(hosts=("h1",))
     web = await storage.create("web", pool="fast", volumes=[GIB] * 10)
     monkeypatch.setattr(instance_snapshots, "_HELD_S_MAX", 1)
-    monkeypatch.setattr(instance_snapshots.InstanceSnapshots, "_ask", lambda *_: asyncio.Event().wait())
+    monkeypatch.setattr(instance_snapshots.InstanceSnapshots, "_request_and_wait", lambda *_: asyncio.Event().wait())
     assert "within 2 seconds" in (await back_up(storage, web))["message"]
 
 
@@ -255,7 +255,7 @@ async def test_a_snapshot_that_is_retried_after_the_guest_went_on_never_counts(f
     await storage.add_pool(hosts=("h1",))
     web = await storage.create("web", pool="fast", volumes=[GIB])
     monkeypatch.setattr(rules, "_BAD_IMAGE_FACTOR", 3600)
-    ask = instance_snapshots.InstanceSnapshots._ask
+    ask = instance_snapshots.InstanceSnapshots._request_and_wait
 
     async def give_up_after_failure(*arguments):
         asking = asyncio.create_task(ask(*arguments))
@@ -264,7 +264,7 @@ async def test_a_snapshot_that_is_retried_after_the_guest_went_on_never_counts(f
         await asyncio.wait([asking])
         raise TimeoutError
 
-    monkeypatch.setattr(instance_snapshots.InstanceSnapshots, "_ask", give_up_after_failure)
+    monkeypatch.setattr(instance_snapshots.InstanceSnapshots, "_request_and_wait", give_up_after_failure)
     failing.times = math.inf
     await storage.ask("POST", "instances/web/snapshots", {"name": "late"})
 
@@ -272,7 +272,7 @@ async def test_a_snapshot_that_is_retried_after_the_guest_went_on_never_counts(f
         return (await storage.get(web))["reason"] == "snapshot-late"
 
     await until(is_late)
-    monkeypatch.setattr(instance_snapshots.InstanceSnapshots, "_ask", ask)
+    monkeypatch.setattr(instance_snapshots.InstanceSnapshots, "_request_and_wait", ask)
     failing.times = 0
     await has_snapshots(storage, web, "snapshot")
     assert [one["state"] for one in (await storage.get(web))["snapshots"]] != ["taken"]

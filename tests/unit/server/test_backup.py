@@ -186,7 +186,7 @@ def test_an_interrupted_restore_leaves_no_dump_without_its_holds(tmp_path, insta
 
     save(installation, tmp_path / "backup")
     assert asyncio.run(served()) == []
-    monkeypatch.setattr(backup, "_finish", mock.Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr(backup, "_finish_restore", mock.Mock(side_effect=KeyboardInterrupt))
     with pytest.raises(KeyboardInterrupt):
         restore(installation, tmp_path / "backup", replace=True)
     assert recovery.Topic.CHANGES in asyncio.run(served())
