@@ -20,6 +20,7 @@ COMMANDS = 1_000_000
 WHOLE = {
     "api_tokens.unsent_commands": "once, when an administrator revokes a token",
     "customers.set_region": "once, at the start of an API",
+    "trust.bundle_at_last_join": "once, at a start with another trust domain",
     "recovery.mark_commands": "once, at a restore",
     "recovery.mark_doubts": "the same",
     "recovery.mark_hosts": "the same",

@@ -67,6 +67,7 @@ async def publish_trust(
 
     async def work(transaction: Transaction) -> StoredBundle:
         await stored_trust.lock(transaction)
+        await _check_trust_domain(transaction, installation.trust_domain)
         # `keys` are the files in this server's key folder. Merge their public keys into those that the database trusts.
         before = await stored_trust.keys(transaction)
         after = before
@@ -77,6 +78,21 @@ async def publish_trust(
         return await publish(transaction, keys=keys, installation=installation, now_ms=world.clock.now_ms())
 
     return await database.retrying(work)
+
+
+async def _check_trust_domain(queries: Queries, configured: str) -> None:
+    """Refuse a change of the trust domain that would lock the nodes out: their certificates name the old one."""
+    published = await stored_trust.current(queries)
+    if published is None or trust.read_own(published.signed_bundle).content.trust_domain == configured:
+        return
+    # The newest bundle may itself come from a server with a wrong setting, so going back must stay possible.
+    joined_with = await stored_trust.bundle_at_last_join(queries)
+    if joined_with is not None and (of_nodes := trust.read_own(joined_with).content.trust_domain) != configured:
+        raise refuse(
+            Reason.CONFLICT,
+            f"pki.trust_domain is {configured}, but the nodes have joined {of_nodes} and would be refused",
+            fix=f'set trust_domain = "{of_nodes}" under [pki]; it can change only after `nodes forget` of every node',
+        )
 
 
 async def publish_renewed(database: Database, *, keys: ServiceKeys, installation: Installation, world: World) -> None:

@@ -61,6 +61,12 @@ async def current(queries: Queries) -> StoredBundle | None:
     return None if row is None else StoredBundle(**{name: row[name] for name in StoredBundle.__dataclass_fields__})
 
 
+async def bundle_at_last_join(queries: Queries) -> bytes | None:
+    """Return the signed bundle that was current when the newest node joined. None: there is no node."""
+    row = await queries.fetch_one("trust.bundle_at_last_join")
+    return None if row is None else bytes(row["signed_bundle"])
+
+
 async def lock(transaction: Transaction) -> None:
     """Serialize changes of the trust configuration until the transaction ends."""
     await transaction.execute("trust.lock")

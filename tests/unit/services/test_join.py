@@ -14,7 +14,7 @@ from bettercompute.pki import certificates, identity
 from bettercompute.pki.certificates import Use
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, Status
-from bettercompute.services.installation import publish_trust
+from bettercompute.services.installation import publish, publish_trust
 from bettercompute.services.join import JoinService
 from bettercompute.store import audit, nodes, outbox, tokens
 from bettercompute.store import certificates as stored_certificates
@@ -363,6 +363,29 @@ async def test_no_secret_is_stored_in_clear(plane):
     for table in tables:
         for row in await plane.database.query(f"SELECT to_jsonb(t)::text AS line FROM {table['tablename']} t"):
             assert secret.hex() not in row["line"]
+
+
+async def test_a_start_with_another_trust_domain_than_the_nodes_is_refused(plane):
+    await plane.joined(Node())
+    published = await plane.join.trust_bundle()
+    other = dataclasses.replace(INSTALLATION, trust_domain="other.example")
+
+    with pytest.raises(Refused, match=r"is other\.example, but the nodes have joined bc\.local"):
+        await publish_trust(plane.database, keys=plane.keys, installation=other, world=plane.world)
+
+    assert await plane.join.trust_bundle() == published
+
+
+async def test_a_wrong_trust_domain_that_an_older_server_has_published_can_be_corrected(plane):
+    await plane.joined(Node())
+    wrong = dataclasses.replace(INSTALLATION, trust_domain="other.example")
+    async with plane.database.transaction() as transaction:
+        await publish(transaction, keys=plane.keys, installation=wrong, now_ms=plane.world.clock.now_ms())
+
+    upgraded = await publish_trust(plane.database, keys=plane.keys, installation=wrong, world=plane.world)
+    corrected = await publish_trust(plane.database, keys=plane.keys, installation=INSTALLATION, world=plane.world)
+
+    assert corrected.version == upgraded.version + 1
 
 
 async def test_the_bundle_rises_with_its_content_only(plane):

@@ -5,6 +5,11 @@
 SELECT version, content_sha256, signed_bundle, to_ms(created_at) AS created_at_ms
   FROM trust_bundles ORDER BY version DESC LIMIT 1;
 
+-- name: trust.bundle_at_last_join
+-- other: read at a start with another trust domain; no row if there is no node
+SELECT signed_bundle FROM trust_bundles
+ WHERE created_at <= (SELECT max(joined_at) FROM nodes) ORDER BY version DESC LIMIT 1;
+
 -- name: trust.lock
 -- other: serializes publishers without blocking readers
 LOCK TABLE trust_bundles IN SHARE ROW EXCLUSIVE MODE;
