@@ -68,6 +68,7 @@ SECTIONS_LEFT_OUT = {
             "Start the servers",
             "Start the balancers",
             "Check it",
+            "Promote a standby that is behind",
             "Rebuild a standby",
             "Replace a machine",
         )
