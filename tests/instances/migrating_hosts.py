@@ -10,6 +10,12 @@ from tests.instances.reporting_plane import status
 from tests.instances.shop import CLAIMS
 
 
+def linked_room(node_id):
+    room = host_room()
+    room.link.CopyFrom(messages.HostLink(public_key=node_id.encode() * 16, endpoint="192.0.2.1:51871"))
+    return room
+
+
 class Hosts:
     def __init__(self, shop):
         self.shop = shop
@@ -18,9 +24,7 @@ class Hosts:
         return [one.entry for one in await instances.of_host(self.shop.database, node_id, statuses=())]
 
     async def sign(self, node_id, stage=None, *, layout=1, link=True, entries=None, **said):
-        room, statuses = host_room(), []
-        if link:
-            room.link.CopyFrom(messages.HostLink(public_key=node_id.encode() * 16, endpoint="192.0.2.1:51871"))
+        room, statuses = linked_room(node_id) if link else host_room(), []
         for entry in entries or await self.entries(node_id):
             move = stage and messages.LiveMoveStatus(move=entry.move, stage=stage, **said)
             statuses.append(status(entry, entry.state, made=True, layout=layout, move=move, carried=bool(entries)))

@@ -25,6 +25,15 @@ class Patching:
             await self.shop.work()
         assert not (await self.shop.ask("GET", self.path))["step_error"]
 
+    async def start_gateway(self, *, minutes_ago=60):
+        """Let the only gateway have been up for this long."""
+        await self.shop.database.query("DELETE FROM leases WHERE name = 'gw'")
+        await self.shop.database.query(
+            "INSERT INTO leases (name, token, started_at, expires_at, advertise_url, internal_url, version,"
+            " stream_limit) VALUES ('gw', '', compute_now() - ms($1), compute_now() + interval '900 h', '', '', '', 1)",
+            minutes_ago * 60_000,
+        )
+
     async def finish_move(self, old, new):
         await self.hosts.sign(old, RELEASED)
         for node_id in (new, old):

@@ -17,7 +17,9 @@ from tests.instances.shop import api_context, context, folder, shop, store  # no
 @pytest.fixture
 async def patching(shop, hosts):
     await shop.database.query("UPDATE node_sessions SET capabilities = capabilities || '{reboot}'")
-    return Patching(shop, hosts)
+    made = Patching(shop, hosts)
+    await made.start_gateway()
+    return made
 
 
 async def test_each_host_is_emptied_rebooted_and_enabled_before_the_next(shop, hosts, patching):

@@ -14,7 +14,9 @@ from tests.instances.shop import api_context, context, folder, shop, store  # no
 @pytest.fixture
 async def patching(shop, hosts):
     await shop.database.query("UPDATE node_sessions SET capabilities = capabilities || '{reboot}'")
-    return Patching(shop, hosts)
+    made = Patching(shop, hosts)
+    await made.start_gateway()
+    return made
 
 
 async def set_state(shop, node_id, state):
@@ -49,10 +51,6 @@ async def test_the_next_host_gets_no_command_while_a_patched_one_is_down(shop, h
 async def test_a_patched_host_that_stays_down_is_disabled_and_halts_it(shop, hosts, patching):
     await crash_h1_once_h2_is_empty(shop, hosts, patching)
     await shop.turn_to(shop.now_ms + 601_000)
-    await shop.database.query(
-        "INSERT INTO leases (name, token, started_at, expires_at, advertise_url, internal_url, version, stream_limit)"
-        " VALUES ('gw', '', compute_now() - interval '1 h', compute_now() + interval '1 h', '', '', '', 1)"
-    )
     await patching.work()
     assert (await patching.node()).startswith("failed lost")
     assert (await patching.state(), await patching.sent(), await patching.enabled()) == ("halted", [], [])

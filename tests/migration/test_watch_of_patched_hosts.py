@@ -15,11 +15,9 @@ from tests.instances.shop import api_context, context, folder, shop, store  # no
 @pytest.fixture
 async def patching(shop, hosts):
     await shop.database.query("UPDATE node_sessions SET capabilities = capabilities || '{reboot}', boot_id = node_id")
-    await shop.database.query(
-        "INSERT INTO leases (name, token, started_at, expires_at, advertise_url, internal_url, version, stream_limit)"
-        " VALUES ('gw', '', compute_now() - interval '1 h', compute_now() + interval '900 h', '', '', '', 1)"
-    )
-    return Patching(shop, hosts)
+    made = Patching(shop, hosts)
+    await made.start_gateway()
+    return made
 
 
 async def patch_h1_and_move_the_guest_back(patching):
@@ -161,3 +159,65 @@ async def test_a_draining_host_that_is_declared_lost_frees_its_slot(shop, patchi
     assert (await patching.node()).startswith("failed away")
     assert "h1" not in await patching.enabled()
     assert (await patching.node("h2")).startswith("waiting" if is_paused else "running")
+
+
+@pytest.mark.parametrize("meanwhile", ["rebooted", "offline"])
+async def test_a_reopened_rollout_blames_only_what_happens_from_then_on(shop, patching, meanwhile):
+    await patch_h1_and_move_the_guest_back(patching)
+    await patching.work()
+    await patching.end_command(6)
+    assert await patching.state() == "failed"
+    await (reboot(shop, "h1", "by-ssh") if meanwhile == "rebooted" else disconnect(shop, "h1"))
+    await shop.turn_to(shop.now_ms + 86_400_000)
+    await shop.ask("POST", f"{patching.path}/resume", {"retry_failed": True})
+    await patching.work()
+    assert ((await patching.node()).startswith("succeeded"), await patching.enabled()) == (True, ["h1"])
+    await reboot(shop, "h1", "crashed")
+    await patching.work()
+    assert (await patching.node()).startswith("failed unstable")
+
+
+@pytest.mark.parametrize("was_down", ["everything", "the worker"])
+async def test_an_outage_of_the_control_plane_fails_no_returning_host(shop, patching, was_down):
+    await patching.begin()
+    await patching.finish_move("h1", "h2")
+    if was_down == "the worker":  # its last step finds that the host has yet to report
+        await shop.database.query("UPDATE capacity SET reported_session_id = NULL WHERE node_id = 'h1'")
+    await patching.end_command(passes_check=False)
+    await shop.turn_to(shop.now_ms + 16 * 60_000)
+    if was_down == "everything":
+        await patching.start_gateway(minutes_ago=0)
+    await patching.hosts.sign("h1")
+    await patching.work()
+    assert (await patching.node()).startswith("running")
+    await patching.end_check()
+    assert (await patching.node()).startswith("succeeded")
+
+
+async def test_an_outage_of_the_control_plane_gives_a_draining_host_time_to_reconnect(shop, patching):
+    await patching.begin(["h1"], not_after_ms=600_000)
+    await disconnect(shop, "h1")
+    await shop.turn_to(shop.now_ms + 3_600_000)
+    await patching.start_gateway(minutes_ago=0)
+    await patching.work()
+    assert (await patching.node()).startswith("running")
+    await patching.work(after_s=61)
+    assert (await patching.node()).startswith("failed away")
+
+
+@pytest.mark.parametrize("go_down", [disconnect, lambda *node: reboot(*node, "second")], ids=["offline", "power cut"])
+@pytest.mark.parametrize(
+    ("others", "earlier_s", "enabled"),
+    [(["h2", "old"], 0, ["h1", "h2"]), (["old"], 0, ["h2"]), (["h2", "old"], 600, ["h2"])],
+    ids=["site", "one other node", "at another time"],
+)
+async def test_an_outage_of_the_site_halts_it_and_disables_no_host(shop, patching, go_down, others, earlier_s, enabled):
+    await patching.begin(pause_ms=3_600_000)
+    await patching.finish_move("h1", "h2")
+    await patching.end_command()
+    for node_id in others:
+        await go_down(shop, node_id)
+    await shop.turn_to(shop.now_ms + 1000 * (earlier_s + 1))
+    await go_down(shop, "h1")
+    await patching.work(after_s=660)
+    assert (await patching.state(), await patching.enabled()) == ("halted", enabled)

@@ -7,9 +7,10 @@ import pytest
 from bettercompute.controllers import rollouts as controller
 from bettercompute.daemon.storage.simulated import SimulatedCluster
 from bettercompute.rollouts import ceph_servers
-from bettercompute.services.storage import reboots
+from bettercompute.services.storage import brakes, reboots
 from bettercompute.store import pool_health
 from tests.instances.hosting_site import until
+from tests.storage.failing_over import leaves
 
 DEGRADED = "7 of 32 placement groups are degraded or inactive"
 
@@ -116,3 +117,56 @@ async def test_the_next_server_waits_for_an_osd_that_a_reboot_has_killed(storage
     assert await says(storage, path, "192.0.2.1 had 2 OSDs up before its reboot, and now has 1") == 1
     monkeypatch.setattr(SimulatedCluster, "describe", describe)
     assert await says(storage, path, "succeeded") == 2
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_paused", [False, True])
+async def test_a_failover_gets_the_host_that_a_waiting_rollout_has_disabled(storage, is_paused):
+    storage.ceph.state.osd_addresses += ["192.0.2.1", "192.0.2.2", "192.0.2.3"]
+    await storage.add_pool(hosts=("h1", "h2", "h3"), failover=True)
+    over_half = int(storage.hosts["h1"].room.memory_bytes * 0.55) >> 30 << 30
+    drained = await storage.create("drained", pool="fast", node_id="h1", memory_bytes=over_half)
+    stranded = await storage.create("stranded", pool="fast", node_id="h3", memory_bytes=over_half)
+    storage.held_at = "preparing"
+    path = await begin(storage, "h1", "h2", "h3", drain=True)
+
+    async def is_migrating():
+        return (await storage.get(drained))["workflow"]
+
+    await until(is_migrating)
+    if is_paused:
+        await storage.ask("POST", f"{path}/pause")
+    else:
+        storage.ceph.state.degradation = DEGRADED
+        await storage.database.query("UPDATE pools SET degradation = $1", DEGRADED)
+    await storage.kill("h3")
+    storage.held_at = None
+    await leaves(storage, stranded)
+    assert (await storage.get(stranded))["node_id"] == "h1"
+    assert [node["state"] for node in (await storage.ask("GET", f"{path}/nodes"))["items"]] == ["waiting"] * 3
+
+
+@pytest.mark.long
+async def test_no_drain_begins_while_a_failover_waits_for_capacity(storage):
+    await storage.add_pool(hosts=("h1", "h2", "h3"), failover=True)
+    over_half = int(storage.hosts["h1"].room.memory_bytes * 0.55) >> 30 << 30
+    *_, stranded = [
+        await storage.create(f"on-{node_id}", pool="fast", node_id=node_id, memory_bytes=over_half)
+        for node_id in ("h1", "h2", "h3")
+    ]
+    await storage.kill("h3")
+
+    async def lacks_capacity():
+        storage.pass_time(31)
+        return await brakes.hosts_needed_for_failover(storage.database)
+
+    await until(lacks_capacity)
+    path = await begin(storage, "h1", drain=True)
+    await says(storage, path, "a VM of pool fast waits for capacity")
+    assert [node["reason"] for node in (await storage.ask("GET", f"{path}/nodes"))["items"]] == ["failover"]
+    await storage.ask("POST", f"instances/{stranded['instance_id']}/stop")
+
+    async def has_begun():
+        return not (await storage.ask("GET", path))["nodes"]["waiting"]
+
+    await until(has_begun)

@@ -44,6 +44,7 @@ WHOLE = {
     "capacity.one_without": "only for a new network or an account's first group in OpenStack's API",
     "capacity.node_ids": "a preview or a refusal has a reason for every node",
     "instances.mark_out_of_step": "once, when an instance that hosts have contested is gone",
+    "rollout_watch.down_together": "once, when drained hosts fail after their turn",
     "outages.list": "a month's report looks for offline hosts, and names the instance of each outage",
     "capacity_gpus.rooms": "doctor's check of all hosts, which a worker also runs once a minute",
     "doctor.hosts_away": "the same",

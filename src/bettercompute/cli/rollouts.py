@@ -431,6 +431,8 @@ def _describe_next(client: ApiClient, rollout: dict[str, Any]) -> str:
             when = "when you resume it, or the database turns out to have lost nothing: better-compute recovery list"
         case "ceph":
             when = f"when Ceph can spare a server ({rollout['message']})"
+        case "failover":
+            when = f"when the failover has finished ({rollout['message']})"
         case "changed-nodes":
             when = "when the nodes that disconnected after their change are back, or have failed"
         case "not-before" | "pause":

@@ -13,6 +13,7 @@ from bettercompute.rollouts.windows import earliest_start, parse_window
 from bettercompute.rollouts.workflows import WorkflowType, next_step
 from bettercompute.services import occupancy
 from bettercompute.services.context import ServiceContext
+from bettercompute.services.storage import brakes
 from bettercompute.services.workflow_types import WORK
 from bettercompute.services.workflow_types.drain import Turn
 from bettercompute.store import rollout_watch, rollouts
@@ -28,6 +29,7 @@ async def take_steps(context: ServiceContext, transaction: Transaction, rollout:
     await occupancy.lock_disturbed_hosts(transaction, [node.subject for node in nodes])
     turns = [Turn(context, rollout, node) for node in nodes]
     why_over_limit = await _why_over_limit(transaction, rollout, running=len(turns))
+    needed_for_failover = await brakes.hosts_needed_for_failover(transaction) if turns else {}
     has_changed = False
     # Hosts that are still draining come last, because a failure of a host that is further along holds them back.
     for turn in sorted(turns, key=lambda turn: turn.phase is Phase.DRAINING):
@@ -41,6 +43,7 @@ async def take_steps(context: ServiceContext, transaction: Transaction, rollout:
             held=await _why_held(transaction, rollout, clocks) or why_over_limit,
             others=[other for other in turns if other is not turn],
             paused_until_ms=clocks.paused_until_ms,
+            failover_waits=turn.node.subject in needed_for_failover,
         )
         # The first command creates the rollout's batch of commands and sets `begun` in the database. Our copy of the
         # row may be stale now, so leave the other nodes to the next step.

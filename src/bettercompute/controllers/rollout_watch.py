@@ -13,10 +13,11 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import TypeAlias
 
-from bettercompute.rollouts import soak
+from bettercompute.rollouts import failing_vms, soak
 from bettercompute.rollouts.pace import RolloutProgress, RolloutState, return_within_ms
 from bettercompute.rollouts.soak import CanaryMemory
-from bettercompute.rollouts.workflows import EndWorkflow, WorkflowState
+from bettercompute.rollouts.workflows import EndWorkflow, WorkflowState, WorkflowType
+from bettercompute.store import failing_vms as stored_failing_vms
 from bettercompute.store import rollout_watch, rollouts
 from bettercompute.store.database import Transaction
 from bettercompute.store.rollouts import EndedNode, ReadyNode, StoredRollout
@@ -41,9 +42,9 @@ async def remember_faults(transaction: Transaction, rollout: StoredRollout, cana
 
 
 async def fail_crashed_hosts(transaction: Transaction, rollout: StoredRollout, *, after_harm: AfterHarm) -> bool:
-    """Fail the drained hosts that have rebooted since their turn without a command. Return whether there are any.
+    """Fail the drained hosts whose VMs fail, or that have rebooted without a command. Return whether there are any.
 
-    A host is empty during its turn and its soak, so a kernel that crashes under VMs shows only later.
+    A host is empty during its turn and its soak, so a kernel or a QEMU that crashes under VMs shows only later.
     """
     rebooted = await rollout_watch.rebooted(transaction, rollout)
     # An `excused` reboot is not the change's fault. Store that boot, so that only a later one counts.
@@ -56,8 +57,9 @@ async def fail_crashed_hosts(transaction: Transaction, rollout: StoredRollout, *
         for node in rebooted
         if not node.excused
     }
-    await _record_harm(transaction, rollout, failed, after_harm=after_harm)
-    return bool(failed)
+    await _record_downtime(transaction, rollout, failed, after_harm=after_harm)
+    has_failing_vms = await _fail_hosts_of_failing_vms(transaction, rollout, after_harm=after_harm)
+    return bool(failed) or has_failing_vms
 
 
 async def watched_progress(
@@ -68,22 +70,26 @@ async def watched_progress(
 ) -> RolloutProgress:
     """Record the failures of changed nodes, and return the progress of a locked rollout.
 
-    A changed node fails if it stays offline for too long, or if it is a canary and fails its soak.
+    A changed node fails if it stays offline for too long, if its VMs fail, or if it is a canary and fails its soak.
     """
+    if rollout.type != WorkflowType.DRAIN:  # `fail_crashed_hosts` has looked at drained hosts
+        await _fail_hosts_of_failing_vms(transaction, rollout, after_harm=after_harm)
     progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
     # `watch_ms` is the time after its change in which a node's disconnect counts against the rollout.
     return_ms = return_within_ms(rollout.watch_ms)
     message = f"it disconnected after its change, and did not come back within {format_duration(return_ms)}"
-    failed: dict[str, EndedNode] = {}  # by node id
+    lost: dict[str, EndedNode] = {}  # by node id
     offline_ids = []
     for node in await rollout_watch.offline(transaction, rollout):
         # `excused`: the outage has another cause, such as all gateways being down, or a reboot by another command.
         if node.excused or rollout.now_ms < node.since_ms + return_ms:
             offline_ids.append(node.workflow_id)
         else:
-            failed[node.subject] = EndedNode(
+            lost[node.subject] = EndedNode(
                 workflow_id=node.workflow_id, state=WorkflowState.FAILED, reason="lost", message=message
             )
+    await _record_downtime(transaction, rollout, lost, after_harm=after_harm)
+    failed: dict[str, EndedNode] = {}
     updated_memories: dict[str, CanaryMemory] = {}
     # Read the canaries only if the one that was changed last is still soaking. Otherwise none is.
     if _is_soaking(rollout, progress, changed_for_ms=rollout.now_ms - progress.last_canary_ended_at_ms):
@@ -101,7 +107,7 @@ async def watched_progress(
                 updated_memories[workflow_id] = verdict
     await rollout_watch.remember(transaction, updated_memories)
     await _record_harm(transaction, rollout, failed, after_harm=after_harm)
-    if failed or updated_memories:
+    if lost or failed or updated_memories:
         progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
     resting, pause_ends_ms = await rollout_watch.resting(transaction, rollout, except_ids=offline_ids)
     return replace(progress, offline=len(offline_ids), resting=resting, pause_ends_ms=pause_ends_ms)
@@ -110,6 +116,41 @@ async def watched_progress(
 def _is_soaking(rollout: StoredRollout, progress: RolloutProgress, *, changed_for_ms: int) -> bool:
     """Return whether a canary is judged: until the other nodes start, and for its own soak if its turn came later."""
     return rollout.soak_ms > 0 and (not progress.past_canaries or changed_for_ms < rollout.soak_ms)
+
+
+async def _fail_hosts_of_failing_vms(
+    transaction: Transaction, rollout: StoredRollout, *, after_harm: AfterHarm | None
+) -> bool:
+    """Fail the changed hosts on which too many VMs have crashed or failed. Return whether there are any."""
+    # A host that has just booted may fail to start its VMs at first. A drained one has passed a check since.
+    settle_ms = 0 if rollout.type == WorkflowType.DRAIN else min(soak.SETTLE_MS, rollout.soak_ms or soak.SETTLE_MS)
+    failed = {
+        host.node_id: EndedNode(
+            workflow_id=host.workflow_id,
+            state=WorkflowState.FAILED,
+            reason="unhealthy",
+            message=f"VMs have failed on it since its change: {failing_vms.describe(host.vms)}",
+        )
+        for host in await stored_failing_vms.on_changed_hosts(transaction, rollout)
+        if host.changed_for_ms >= settle_ms and failing_vms.is_host_at_fault(host.vms, running=host.running)
+    }
+    await _record_harm(transaction, rollout, failed, after_harm=after_harm)
+    return bool(failed)
+
+
+async def _record_downtime(
+    transaction: Transaction, rollout: StoredRollout, failed: Mapping[str, EndedNode], *, after_harm: AfterHarm | None
+) -> None:
+    """Store the failures of offline or rebooted nodes. An outage of their site counts too, but disables no host."""
+    drained_ids = list(failed) if rollout.type == WorkflowType.DRAIN else []
+    spared_ids = await rollout_watch.in_site_outage(transaction, rollout, drained_ids)
+    note = "; nodes without the change went down at the same time, so the rollout does not disable the host"
+    spared = {
+        node_id: replace(failed[node_id], message=failed[node_id].message + note) for node_id in sorted(spared_ids)
+    }
+    await _record_harm(transaction, rollout, spared, after_harm=None)
+    blamed = {node_id: node for node_id, node in failed.items() if node_id not in spared_ids}
+    await _record_harm(transaction, rollout, blamed, after_harm=after_harm)
 
 
 async def _record_harm(

@@ -58,10 +58,10 @@ from bettercompute.rollouts.workflows import (
 from bettercompute.services import occupancy
 from bettercompute.services import rollouts as services
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.storage import reboots
+from bettercompute.services.storage import brakes, reboots
 from bettercompute.services.workflow_types import WORK, machine_failures, machine_steps
 from bettercompute.services.workflow_types.work import ACTOR, cancel_commands
-from bettercompute.store import approvers, followers, rollout_watch, rollouts
+from bettercompute.store import approvers, capacity, followers, rollout_watch, rollouts
 from bettercompute.store.database import Transaction
 from bettercompute.store.rollouts import EndedNode, ReadyNode, RunningNode, StoredRollout
 
@@ -352,7 +352,8 @@ class RolloutController:
                 if reboots.may_reboot(rollout) or rollout.skip_occupied:
                     # Hosts must be locked before pools, and the check for Ceph below locks pools.
                     await occupancy.lock_disturbed_hosts(transaction, [node.subject for node in candidates])
-                nodes = await self._spared_by_ceph(transaction, rollout, candidates, slots=slots)
+                spared = await self._spared_by_failover(transaction, rollout, candidates)
+                nodes = await self._spared_by_ceph(transaction, rollout, spared, slots=slots) if spared else []
                 if not nodes:
                     return False
                 if canaries_only:
@@ -378,6 +379,19 @@ class RolloutController:
             case FinishRollout(state):
                 await self._finish(transaction, rollout, state)
         return False
+
+    async def _spared_by_failover(
+        self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
+    ) -> Sequence[ReadyNode]:
+        """Return the nodes whose turn takes no capacity from a waiting failover. If there is none, store why."""
+        if rollout.type != WorkflowType.DRAIN or not (needed := await brakes.hosts_needed_for_failover(transaction)):
+            return nodes
+        # A disabled host offers no capacity now, and its turn may bring it back into service.
+        hosts = await capacity.hosts(transaction, node_ids=[node.subject for node in nodes])
+        held_ids = {host.node_id for host in hosts if host.enabled and host.node_id in needed}
+        if len(held_ids) == len(nodes):
+            await self._wait(transaction, rollout, WaitsFor.FAILOVER, until_ms=None, message=needed[nodes[0].subject])
+        return [node for node in nodes if node.subject not in held_ids]
 
     async def _spared_by_ceph(
         self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode], *, slots: int

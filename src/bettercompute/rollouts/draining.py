@@ -27,6 +27,8 @@ _STUCK_MS: Final = 30_000
 _SETTLING_MS: Final = 12 * 60_000
 # How long a node has after its command to prove that it can run guests.
 _RETURN_MS: Final = 15 * 60_000
+# Its first check gets this long even beyond that, because the controller may have been down and have sent it late.
+_FIRST_CHECK_MS: Final = 5 * 60_000
 # After the deadline, a node may still be absent for this long, because sessions also end for ordinary reasons.
 _RECONNECT_MS: Final = 60_000
 # Long enough for `shutdown -r +1` to take a node offline, and for the control plane to notice.
@@ -86,6 +88,10 @@ class Facts:
     """The rollout covers that host too."""
     is_lost: bool = False
     """An operator has declared the host lost."""
+    is_needed_for_failover: bool = False
+    """A VM that is down waits for capacity in one of its pools, and only this turn keeps the host out of service."""
+    first_check_age_ms: int | None = None
+    """How long its first check has been under way. None: it has none, or that has ended."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +120,12 @@ class Send:
     """Send the command."""
 
 
-Step: TypeAlias = Drain | Stuck | Hold | Send | EndWorkflow
+@dataclass(frozen=True, slots=True)
+class Release:
+    """Enable the host again, and let it wait for another turn."""
+
+
+Step: TypeAlias = Drain | Stuck | Hold | Send | Release | EndWorkflow
 
 
 def next_step(facts: Facts) -> Step:
@@ -128,6 +139,8 @@ def next_step(facts: Facts) -> Step:
         return _failed("enabled", "somebody has enabled the host while it was drained")
     if facts.is_lost and not facts.is_present:
         return _failed("away", "the host was declared lost before its command")
+    if facts.is_needed_for_failover and facts.is_present:
+        return Release()
     if facts.held:
         return Hold(f"the host is disabled, and {facts.held}")
     if not facts.is_present:
@@ -140,6 +153,16 @@ def next_step(facts: Facts) -> Step:
     if facts.customers:
         return _failed("in-use", f"{facts.customers}, which cannot be migrated: run the command without --drain")
     return _next_step_of_drain(facts)
+
+
+def gateway_needed_ms(step: Step, facts: Facts) -> int:
+    """Return how long a gateway must have been up before this step may blame a node for its delay. 0: it blames none.
+
+    During an outage of the control plane, no node can connect, report or run a check.
+    """
+    if not isinstance(step, EndWorkflow) or facts.is_lost:
+        return 0
+    return {"unfit": _RETURN_MS, "away": _RECONNECT_MS}.get(step.reason, 0)
 
 
 def reboot_wait_ms(kind: str, *, watch_ms: int) -> int:
@@ -202,7 +225,8 @@ def _next_step_after_command(facts: Facts) -> Step:
     problem = (facts.unfit or facts.unproven) if facts.is_present else "it has not reported its capacity"
     if not problem:
         return EndWorkflow(WorkflowState.SUCCEEDED)
-    if facts.waited_ms < facts.reboot_wait_ms + _RETURN_MS:
+    is_check_due_soon = facts.first_check_age_ms is not None and facts.first_check_age_ms < _FIRST_CHECK_MS
+    if is_check_due_soon or facts.waited_ms < facts.reboot_wait_ms + _RETURN_MS:
         return Hold(f"the command has succeeded, but {problem}")
     return EndWorkflow(WorkflowState.FAILED, "unfit", f"the command has succeeded, but {problem}")
 

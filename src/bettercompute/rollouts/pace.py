@@ -61,6 +61,8 @@ class WaitsFor(StrEnum):
     """A follower has given a turn to every node that matches."""
     CEPH = "ceph"
     """The next node runs a Ceph monitor or OSD, and the cluster cannot spare it now."""
+    FAILOVER = "failover"
+    """A VM waits for capacity to fail over, so no host of its pool is drained."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

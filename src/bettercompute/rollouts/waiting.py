@@ -40,6 +40,8 @@ class NodeWaitsFor(StrEnum):
     """The database may have lost commands that the rollout has sent."""
     CEPH = "ceph"
     """The next node runs a Ceph monitor or OSD, and the cluster cannot spare it now."""
+    FAILOVER = "failover"
+    """A VM waits for capacity to fail over, so no host of its pool is drained."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,8 +113,8 @@ def _reason(rollout: RolloutSnapshot, node: NodeSnapshot) -> NodeWaitsFor:
         return NodeWaitsFor.UPGRADE_ONLY
     if node.other_work:
         return NodeWaitsFor.OTHER_WORKFLOW
-    if waits_for is WaitsFor.CEPH:
-        return NodeWaitsFor.CEPH
+    if waits_for in {WaitsFor.CEPH, WaitsFor.FAILOVER}:
+        return NodeWaitsFor(waits_for.value)
     waits_behind_canaries = waits_for in {WaitsFor.CANARIES, WaitsFor.SOAK} and not node.canary
     if waits_for in _KEPT_SLOTS or waits_behind_canaries:
         return NodeWaitsFor(waits_for.value)  # both enums spell these reasons alike
@@ -124,6 +126,8 @@ def _sentence(reason: NodeWaitsFor, rollout: RolloutSnapshot, node: NodeSnapshot
     match reason:
         case NodeWaitsFor.PAUSED | NodeWaitsFor.HALTED | NodeWaitsFor.DISPATCH | NodeWaitsFor.CEPH:
             return rollout.message
+        case NodeWaitsFor.FAILOVER:
+            return f"{rollout.message}: see `better-compute doctor`"
         case NodeWaitsFor.RECOVERY:
             return "the database may have lost its turn: see `better-compute recovery list`"
         case NodeWaitsFor.APPROVAL:

@@ -56,6 +56,7 @@ from bettercompute.store import (
     idempotency,
     outbox,
     recovery,
+    rollout_watch,
     rollouts,
 )
 from bettercompute.store.api_tokens import Login, running_rollouts
@@ -178,6 +179,8 @@ async def resume(
         limits = await _set_limits_and_deadline(
             transaction, rollout, max_concurrency=max_concurrency, max_failures=max_failures, binding=binding
         )
+        if reopens_failed_rollout:
+            await rollout_watch.mark_reopened(transaction, rollout_id=rollout_id)
         if retry_failed:
             await rollouts.retry_failed(transaction, rollout)
         if not binding and (is_converted_batch or _has_reported_failures(rollout)):

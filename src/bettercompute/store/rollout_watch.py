@@ -27,6 +27,9 @@ _RESTARTING_KINDS: Final = [kind.name for kind in KINDS.values() if kind.self_te
 _REBOOTING_KINDS: Final = [name for name in KINDS if may_reboot_node(name)]
 # Canaries are read in pages, because each row has a whole status report.
 _CANARIES_PAGE_ROWS: Final = 500
+# In an outage of a site, at least this many nodes without the change go down within this time of a changed one.
+_SITE_OUTAGE_NODES_MIN: Final = 2
+_SITE_OUTAGE_SPREAD_MS: Final = 2 * 60_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,7 +52,7 @@ class RebootedNode:
     subject: str
     """The node id."""
     excused: bool
-    """A command may have caused the reboot."""
+    """A command may have caused the reboot, or it came between the rollout's end and its reopening."""
 
 
 async def offline(queries: Queries, rollout: StoredRollout) -> list[OfflineNode]:
@@ -83,6 +86,27 @@ async def rebooted(queries: Queries, rollout: StoredRollout) -> list[RebootedNod
         "rollout_watch.rebooted", rollout_id=rollout.rollout_id, rebooting_kinds=_REBOOTING_KINDS, delay_ms=WATCH_MS
     )
     return [RebootedNode(**dict(row)) for row in rows]
+
+
+async def mark_reopened(transaction: Transaction, *, rollout_id: str) -> None:
+    """Watch the drained hosts of an ended rollout again from now on, and ignore what has happened since its end."""
+    await transaction.execute("rollout_watch.mark_reopened", rollout_id=rollout_id)
+
+
+async def in_site_outage(queries: Queries, rollout: StoredRollout, node_ids: Sequence[str]) -> set[str]:
+    """Return those of these offline or rebooted hosts that went down together with unchanged nodes of their site."""
+    if not node_ids:
+        return set()
+    rows = await queries.fetch(
+        "rollout_watch.down_together",
+        rollout_id=rollout.rollout_id,
+        created_at_ms=rollout.created_at_ms,
+        node_ids=list(node_ids),
+        within_ms=_SITE_OUTAGE_SPREAD_MS,
+        at_most=_SITE_OUTAGE_NODES_MIN,
+    )
+    # Both counts stop at the minimum, so one node is enough if it is the only one without the change.
+    return {row["node_id"] for row in rows if 0 < row["down"] == row["unchanged"]}
 
 
 async def mark_after_halt(transaction: Transaction, workflow_ids: Sequence[str]) -> None:

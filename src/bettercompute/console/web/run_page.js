@@ -184,6 +184,7 @@ function nextStep({ waits_for, waits_until, approvals_required, nodes, message }
   if (waits_for === "dispatch-paused") return "when dispatch is resumed";
   if (waits_for === "recovery") return "when you resume it, or the database turns out to have lost nothing";
   if (waits_for === "ceph") return `when Ceph can spare a server (${message})`;
+  if (waits_for === "failover") return `when the failover has finished (${message})`;
   if (waits_for === "matches") return "when another node matches";
   if (waits_for === "changed-nodes") return "when the nodes that disconnected after their change are back";
   if (waits_for === "canaries") return "when the canaries have succeeded";

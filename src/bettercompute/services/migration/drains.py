@@ -27,6 +27,7 @@ from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
 from bettercompute.protocol.kinds import SNAPSHOT_KIND
 from bettercompute.protocol.statuses import Code, conflict
+from bettercompute.rollouts import failing_vms
 from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.services.backups import chains
 from bettercompute.services.capacity import hosts, room
@@ -35,6 +36,7 @@ from bettercompute.services.migration import live_moves, moves, pool_moves, relo
 from bettercompute.services.migration.relocation import Destination
 from bettercompute.services.unknown_node import no_node
 from bettercompute.store import capacity, controller_runs, drains, instance_workflows, instances
+from bettercompute.store import failing_vms as stored_failing_vms
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.drains import Drain
 from bettercompute.store.instance_workflows import Workflow
@@ -354,7 +356,7 @@ async def _remaining(queries: Queries, node_id: str, *, since_ms: int | None, le
     latest = await instance_workflows.latest(
         queries, [resident.instance_id for resident in residents], workflow_type=moves.TYPE
     )
-    halt = _why_halted(node_id, latest.values(), since_ms=since_ms)
+    halt = "" if since_ms is None else await _why_halted(queries, node_id, latest.values(), since_ms=since_ms)
     found = [
         _status_from_last_migration(resident, latest.get(resident.instance_id), since_ms=since_ms)
         for resident in residents
@@ -549,16 +551,19 @@ def _status_from_last_migration(instance: Instance, last: Workflow | None, *, si
     return replace(stayed, reason=f"its migration did not succeed ({last.message}): {_retry_hint(instance.node_id)}")
 
 
-def _why_halted(node_id: str, latest: Iterable[Workflow], *, since_ms: int | None) -> str:
-    """Return why the failed migrations of a drain stop it from beginning more. Empty: they do not."""
-    if since_ms is None:
-        return ""
+async def _why_halted(queries: Queries, node_id: str, latest: Iterable[Workflow], *, since_ms: int) -> str:
+    """Return why failed migrations, or VMs that fail on their new hosts, halt a drain. Empty: they do not."""
     failed = [
         workflow
         for workflow in latest
         if workflow.state is WorkflowState.FAILED and (workflow.ended_at_ms or 0) >= since_ms
     ]
     failed = [workflow for workflow in failed if workflow.reason not in _GUEST_SPECIFIC_REASONS]
+    departed = await stored_failing_vms.after_leaving(queries, node_id, since_ms=since_ms)
+    failed_on_arrival = failing_vms.count_failures(departed)
+    if failed_on_arrival and failed_on_arrival + len(failed) >= _FAILURES_MAX:
+        problem = f"VMs have failed on their new hosts ({failing_vms.describe(departed)})"
+        return f"the drain has halted, because {problem}: repair or disable those hosts, and {_retry_hint(node_id)}"
     if len(failed) < _FAILURES_MAX and not any(workflow.reason.startswith(_STORE_FAULTS) for workflow in failed):
         return ""
     reasons = " and ".join(sorted({workflow.reason for workflow in failed}))

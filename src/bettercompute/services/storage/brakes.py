@@ -73,6 +73,21 @@ async def list_blocked_failovers(queries: Queries) -> list[BlockedFailover]:
     ]
 
 
+async def hosts_needed_for_failover(queries: Queries) -> dict[str, str]:
+    """Return the hosts of each pool in which a VM's failover waits for capacity, with a sentence that says so."""
+    short_pools: set[str] = set()
+    for fencing in await instance_workflows.running_of_type(queries, fences.TYPE):
+        data = FenceData.of(fencing.data)
+        waiting_ids = [vm_id for vm_id in data.waiting if data.brakes.get(vm_id) == RestartBlocker.NO_CAPACITY]
+        vms = await instances.get_many(queries, waiting_ids) if waiting_ids else []
+        short_pools |= {vm.entry.pool.name for vm in vms if failover.should_run(vm)}
+    return {
+        host.node_id: f"a VM of pool {pool} waits for capacity to fail over"
+        for pool in sorted(short_pools)
+        for host in await pools.hosts(queries, pool=pool)
+    }
+
+
 async def _failing_restarts(queries: Queries) -> dict[str, BlockedFailover]:
     """Return, by instance id, the VMs whose restart on another host has begun, and is failing."""
     failing: dict[str, BlockedFailover] = {}

@@ -43,6 +43,7 @@ __all__ = ["DrainWork", "Turn"]
 # A workflow's stored data. `since_ms` is when the host became stuck or absent, or began to return.
 _INITIAL_DATA: Final[dict[str, Any]] = {"phase": Phase.DRAINING, "since_ms": None, "is_stuck": False}
 _NO_CHECK_DATA: Final[dict[str, Any]] = {"check_id": None, "check_problem": ""}
+_CHECK_UNDER_WAY: Final = "its check has not ended"
 
 
 class DrainWork(CommandWork):
@@ -134,24 +135,34 @@ class Turn:
         return False
 
     async def take_step(
-        self, transaction: Transaction, *, held: str, others: Sequence[Turn], paused_until_ms: int
+        self,
+        transaction: Transaction,
+        *,
+        held: str,
+        others: Sequence[Turn],
+        paused_until_ms: int,
+        failover_waits: bool = False,
     ) -> bool:
         """Take a step in the phase draining or returning.
 
         `held` says why the rollout may not start anything now, or is empty. `others` are the rollout's other running
         nodes. Time before `paused_until_ms`, when dispatch was last paused, does not count as waiting.
+        `failover_waits`: a VM waits for capacity to fail over in one of the host's pools.
         """
         facts = await self._facts(transaction, why_held=held, paused_until_ms=paused_until_ms)
         no_guest_can_migrate = facts.guests > 0 and not facts.is_moving
         # `has_company`: the rollout has disabled other hosts too. `others_progress`: one of them is not stuck.
         facts = replace(facts, has_company=bool(others), others_progress=not all(other.is_stuck for other in others))
+        facts = replace(facts, is_needed_for_failover=failover_waits and await self._may_release(transaction))
         check_data = dict(_NO_CHECK_DATA)  # a check from before an outage or a missing requirement proves nothing
         # `facts.phase` differs from `self.phase` only if the node was forgotten (removed from the fleet).
         is_returning = self.phase is Phase.RETURNING and facts.phase is Phase.RETURNING
         if is_returning and facts.is_present and not facts.unfit:
             unproven, check_data = await self._check_return(transaction, facts)
-            facts = replace(facts, unproven=unproven)
-        match await self._unless_ceph_objects(transaction, draining.next_step(facts)):
+            check_age_ms = self.rollout.now_ms - check_data["check_sent_ms"] if unproven == _CHECK_UNDER_WAY else None
+            facts = replace(facts, unproven=unproven, first_check_age_ms=check_age_ms)
+        decided = await self._unless_gateways_were_down(transaction, draining.next_step(facts), facts)
+        match await self._unless_ceph_objects(transaction, decided):
             case draining.Drain(message):
                 drain_data = await self._keep_draining(transaction)
                 return await self._store_progress(
@@ -180,8 +191,36 @@ class Turn:
                 )
                 [sent] = await send(self.context, transaction, self.rollout, [ready])
                 return await self._store_progress(transaction, "", sent=sent, phase=Phase.COMMAND)
+            case draining.Release():
+                return await self._release(transaction)
             case EndWorkflow() as step:
                 return await self._end(transaction, step)
+
+    async def _unless_gateways_were_down(
+        self, transaction: Transaction, step: draining.Step, facts: Facts
+    ) -> draining.Step:
+        """Keep waiting for a late node until it has had its full time with a gateway to connect to."""
+        needed_ms = draining.gateway_needed_ms(step, facts)
+        if needed_ms and not await rollout_watch.has_steady_gateway(
+            transaction, since_ms=self.rollout.now_ms - needed_ms
+        ):
+            problem = facts.unfit or facts.unproven or "the node is offline, or has not reported"
+            return draining.Hold(f"{problem}; it gets more time, because no gateway has been up for long enough")
+        return step
+
+    async def _may_release(self, transaction: Transaction) -> bool:
+        """Return whether the host was in service before its turn, and would be again if the turn were undone."""
+        return self._is_untouched and await stored_drains.is_disabled_by_rollout(transaction, self.node.subject)
+
+    async def _release(self, transaction: Transaction) -> bool:
+        """Requeue the turn, and enable the host, which also ends its drain."""
+        rollout, node = self.rollout, self.node
+        if not await rollouts.put_back(transaction, rollout, [node]):
+            return False
+        await hosts.enable_after_rollout(
+            self.context, transaction, node.subject, rollout_id=rollout.rollout_id, asked_by=rollout.leader
+        )
+        return True
 
     async def _unless_ceph_objects(self, transaction: Transaction, step: draining.Step) -> draining.Step:
         """Keep the host drained, and send no command, while its Ceph cluster cannot spare it."""
@@ -252,7 +291,8 @@ class Turn:
         if found.is_due:
             check_id = await capacity_recheck.send(self.context, transaction, node_id, only_reboot=runtime is None)
         problem = found.problem or data.get("check_problem", "")
-        return problem or "its check has not ended", {"check_id": check_id, "check_problem": problem}
+        sent_ms = self.rollout.now_ms if found.is_due else data.get("check_sent_ms", 0)
+        return problem or _CHECK_UNDER_WAY, {"check_id": check_id, "check_problem": problem, "check_sent_ms": sent_ms}
 
     async def _awaits_reboot(self, transaction: Transaction, facts: Facts) -> bool:
         """Return whether the node's script may yet reboot it, so that a check would come too early."""
@@ -305,20 +345,20 @@ class Turn:
         )
         return True
 
-    def _may_enable(self, step: EndWorkflow) -> bool:
-        """Return whether the turn has succeeded, or has found the host in service and not run the command on it.
+    @property
+    def _is_untouched(self) -> bool:
+        """Whether the turn has found the host in service, and has not run the command on it.
 
         A host that was disabled already may have been broken by an earlier attempt, or by another rollout.
         """
-        is_untouched = self.phase is Phase.DRAINING and not self.node.data.get("was_disabled")
-        return is_untouched or step.state is WorkflowState.SUCCEEDED
+        return self.phase is Phase.DRAINING and not self.node.data.get("was_disabled")
 
     async def _end(self, transaction: Transaction, step: EndWorkflow) -> bool:
         """End the workflow, and enable the host again if that is safe."""
         context, rollout, node = self.context, self.rollout, self.node
         await self._stop_draining(transaction)
         message = step.message
-        if self._may_enable(step):
+        if self._is_untouched or step.state is WorkflowState.SUCCEEDED:
             await hosts.enable_after_rollout(
                 context, transaction, node.subject, rollout_id=rollout.rollout_id, asked_by=rollout.leader
             )

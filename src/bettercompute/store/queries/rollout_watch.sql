@@ -17,7 +17,7 @@ SELECT w.workflow_id, w.subject, to_ms(s.disconnected_at) AS since_ms,
   JOIN workflows w ON w.rollout_id = :rollout_id AND w.subject = gone.node_id
   JOIN node_sessions s ON s.node_id = gone.node_id
  WHERE w.state = 'succeeded' AND NOT w.forgiven
-   AND (w.type = 'drain'
+   AND (w.type = 'drain' AND to_ms(s.disconnected_at) >= coalesce((w.data ->> 'reopened_ms')::bigint, 0)
         OR s.disconnected_at <= w.ended_at + ms(:watch_ms) + CASE WHEN w.canary THEN ms(:soak_ms) ELSE ms(0) END)
  ORDER BY w.subject;
 
@@ -26,10 +26,39 @@ SELECT w.workflow_id, w.subject, to_ms(s.disconnected_at) AS since_ms,
 UPDATE workflows w SET data = w.data || jsonb_build_object('boot_id', coalesce(s.boot_id, ''))
   FROM node_sessions s WHERE w.workflow_id = ANY (:workflow_ids::text[]) AND s.node_id = w.subject;
 
+-- name: rollout_watch.mark_reopened
+-- other: an operator reopens an ended rollout
+UPDATE workflows SET data = data || jsonb_build_object('reopened_ms', to_ms(compute_now()))
+ WHERE rollout_id = :rollout_id AND state = 'succeeded' AND type = 'drain';
+
+-- name: rollout_watch.down_together
+-- other: read once, when drained hosts fail. For each: the nodes of its site that the rollout has not changed, and
+-- those of them that went down when it did. Both counts stop at `at_most`
+WITH harmed AS MATERIALIZED (
+  SELECT n.node_id, n.site, coalesce(s.disconnected_at, s.seen_before_boot) AS down_at
+    FROM nodes n JOIN node_sessions s USING (node_id) WHERE n.node_id = ANY (:node_ids::text[])),
+unchanged AS MATERIALIZED (
+  SELECT n.site, s.disconnected_at, s.seen_before_boot
+    FROM nodes n JOIN node_sessions s USING (node_id)
+    LEFT JOIN workflows w ON w.rollout_id = :rollout_id AND w.subject = n.node_id
+   WHERE n.site IN (SELECT site FROM harmed)
+     AND (n.state = 'connected' OR s.disconnected_at >= at_ms(:created_at_ms::bigint))
+     AND coalesce(w.data ->> 'phase', 'draining') = 'draining')
+SELECT h.node_id,
+       (SELECT count(*) FROM (SELECT FROM unchanged u WHERE u.site = h.site LIMIT :at_most::bigint) found) AS unchanged,
+       (SELECT count(*) FROM (
+          SELECT FROM unchanged u
+           WHERE u.site = h.site
+             AND (u.disconnected_at BETWEEN h.down_at - ms(:within_ms) AND h.down_at + ms(:within_ms)
+                  OR u.seen_before_boot BETWEEN h.down_at - ms(:within_ms) AND h.down_at + ms(:within_ms))
+           LIMIT :at_most::bigint) found) AS down
+  FROM harmed h;
+
 -- name: rollout_watch.rebooted
 -- other: read at each step of a draining rollout. A command explains a reboot if it was sent to any node of that
--- machine in the boot that has ended, and is the turn's own, or had not finished long before that boot's last heartbeat
-SELECT w.workflow_id, w.subject, EXISTS (
+-- machine in the boot that has ended, and is the turn's own, or had not finished long before that boot's last heartbeat.
+-- A boot that ended before the rollout was reopened is excused too
+SELECT w.workflow_id, w.subject, (to_ms(s.seen_before_boot) < (w.data ->> 'reopened_ms')::bigint) IS TRUE OR EXISTS (
          SELECT FROM node_sessions beside
            JOIN commands c ON c.node_id = beside.node_id
            LEFT JOIN rollouts other ON other.rollout_id = c.batch_id
@@ -84,5 +113,5 @@ UPDATE workflows w
  WHERE w.workflow_id = seen.workflow_id;
 
 -- name: rollout_watch.steady_gateway
--- other: read at a rollout's deadline
+-- other: read at a deadline of a rollout or of a node's turn
 SELECT FROM leases WHERE expires_at > compute_now() AND NOT draining AND started_at <= at_ms(:since_ms) LIMIT 1;

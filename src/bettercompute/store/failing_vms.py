@@ -1,0 +1,60 @@
+"""Find the VMs that have crashed or failed after a rollout's change of their host, or after a drain's migration."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, fields
+
+from bettercompute.rollouts.failing_vms import ARRIVAL_MS, HISTORY_MS, RECENT_MS, FailingVm
+from bettercompute.store.database import Queries, Row
+from bettercompute.store.rollouts import StoredRollout
+
+__all__: list[str] = []
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ChangedHost:
+    """A host that a rollout has changed, with its failing VMs."""
+
+    workflow_id: str
+    node_id: str
+    changed_for_ms: int
+    running: int
+    """How many VMs run on it now."""
+    vms: list[FailingVm] = field(default_factory=list)
+
+
+async def on_changed_hosts(queries: Queries, rollout: StoredRollout) -> list[ChangedHost]:
+    """Return the hosts that a rollout watches, and on which VMs have crashed or failed since their change."""
+    if not rollout.watch_ms and not rollout.soak_ms:
+        return []
+    rows = await queries.fetch(
+        "failing_vms.on_changed_hosts",
+        rollout_id=rollout.rollout_id,
+        since_ms=rollout.created_at_ms,
+        watch_ms=rollout.watch_ms,
+        soak_ms=rollout.soak_ms,
+        recent_ms=RECENT_MS,
+        history_ms=HISTORY_MS,
+    )
+    hosts: dict[str, ChangedHost] = {}
+    for row in rows:
+        host = ChangedHost(
+            workflow_id=row["workflow_id"],
+            node_id=row["node_id"],
+            changed_for_ms=rollout.now_ms - row["ended_at_ms"],
+            running=row["running"],
+        )
+        hosts.setdefault(host.node_id, host).vms.append(_vm(row))
+    return list(hosts.values())
+
+
+async def after_leaving(queries: Queries, node_id: str, *, since_ms: int) -> list[FailingVm]:
+    """Return the VMs that have left a host since `since_ms`, and have crashed or failed soon after their arrival."""
+    rows = await queries.fetch(
+        "failing_vms.after_leaving", node_id=node_id, since_ms=since_ms, arrival_ms=ARRIVAL_MS, history_ms=HISTORY_MS
+    )
+    return [_vm(row) for row in rows]
+
+
+def _vm(row: Row) -> FailingVm:
+    return FailingVm(**{column.name: row[column.name] for column in fields(FailingVm)})
