@@ -117,7 +117,7 @@ async def test_a_patched_host_on_which_a_vm_dies_is_disabled_before_the_next_reb
 @pytest.mark.parametrize(("owner", "moves"), [("", 0), ("acme", 1)])
 async def test_a_drain_halts_when_vms_crash_on_their_new_host(shop, hosts, patching, owner, moves):
     await order(shop, hosts, a=owner, b=owner, c=owner)
-    await shop.ask("POST", "capacity/h1/drain", {"live": True})
+    await shop.ask("POST", "capacity/drain", {"node_id": "h1", "live": True})
     await shop.work()
     for _ in range(2):
         await finish_move(hosts, "h1", "h2")
