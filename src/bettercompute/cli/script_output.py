@@ -199,13 +199,13 @@ class Report:
     answered: int = 0
     # Keyed by the text of `describe_failure`, so the key "" has the nodes that succeeded.
     _nodes_by_failure: dict[str, list[str]] = field(default_factory=dict)
-    _nodes_by_output: dict[_DistinctOutput, list[str]] = field(default_factory=dict)
+    _outputs: dict[_DistinctOutput, list[str]] = field(default_factory=dict)
     # Keyed by the reason why the output files of --out are incomplete.
     _nodes_by_problem: dict[str, list[str]] = field(default_factory=dict)
     # Keyed by the text of `left_running_note`.
     _nodes_by_note: dict[str, list[str]] = field(default_factory=dict)
     # The run's id if more output can be downloaded than the report shows, and otherwise empty.
-    _batch_with_more_output: str = ""
+    _shortened_batch_id: str = ""
 
     @property
     def has_incomplete_output(self) -> bool:
@@ -223,10 +223,10 @@ class Report:
         for name in STREAMS:
             stream = stream_of(command, name)
             if stream.data:
-                self._nodes_by_output.setdefault(_DistinctOutput(failure, name, stream), []).append(command["node_id"])
+                self._outputs.setdefault(_DistinctOutput(failure, name, stream), []).append(command["node_id"])
             # `kept_bytes` is set if more of the stream than its tail was stored for download.
             if int((command["result"] or {}).get(name, {}).get("kept_bytes", 0)):
-                self._batch_with_more_output = command["batch_id"]
+                self._shortened_batch_id = command["batch_id"]
 
     def add_saved(self, command: Mapping[str, Any], *, problem: str) -> None:
         """Add the command of a node whose output went into files. `problem` says why the files are incomplete."""
@@ -247,15 +247,15 @@ class Report:
 
     def print(self) -> None:
         """Print the outputs, the most common first and failures last. Then list the failed nodes."""
-        ordered = sorted(self._nodes_by_output.items(), key=_report_order)
+        ordered = sorted(self._outputs.items(), key=_report_order)
         lines_max = max(LINES_MIN, LINES_MAX // max(1, len(ordered))) if output.on_terminal() else None
         for (failure, name, stream), node_ids in ordered:
             remarks = ", ".join(part for part in (failure, "" if name == "stdout" else name) if part)
             heading = fold(node_ids) + (f" ({remarks})" if remarks else "")
             self._print_output(heading, name, stream, lines_max=lines_max)
-        if self._batch_with_more_output:
+        if self._shortened_batch_id:
             output.note(
-                f"the whole output: better-compute commands output --batch {self._batch_with_more_output} --out DIR"
+                f"the whole output: better-compute commands output --batch {self._shortened_batch_id} --out DIR"
             )
         output.note(f"{self.succeeded} of {self.total} succeeded")
         for note, node_ids in self._nodes_by_note.items():
