@@ -273,6 +273,48 @@ async def test_a_host_with_only_stopped_vms_is_fenced_when_one_is_started(storag
     assert (await leaves(storage, web))["node_id"] == "h2"
 
 
+async def host_dies_in_a_cold_migration(storage, vm, step="stopping", **destination):
+    """Kill `h1` after the migration has stopped the guest, and before the VM has its new host."""
+    storage.held_at = step
+    await storage.move(vm, live=False, node_id="h2", **destination)
+    await storage.in_phase(vm, step)
+    await storage.becomes(vm, "stopped")
+    await storage.kill("h1")
+    storage.held_at = None
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("step", "destination"),
+    [("stopping", {}), ("copying", {"pool": "slow"}), ("copying", {"no_pool": True}), ("arriving", {"no_pool": True})],
+)
+async def test_a_hosts_only_vm_fails_over_although_its_migration_has_stopped_it(storage, step, destination):
+    web = await running_vm(storage)
+    await storage.add_pool("slow")
+    await host_dies_in_a_cold_migration(storage, web, step, **destination)
+    back = await leaves(storage, web)
+    assert (back["node_id"], back["pool"], back["workflow"]["reason"]) == ("h2", "fast", "host-fenced")
+    assert b"before\n" in storage.content(back)
+
+
+@pytest.mark.long
+async def test_the_migration_of_a_stopped_vm_ends_when_its_host_dies(storage):
+    web = await running_vm(storage)
+    await storage.do(web, "stop", "stopped")
+    await host_dies_in_a_cold_migration(storage, web)
+    await leaves(storage, web, "stopped")
+    await storage.do(web, "start", "running")
+
+
+@pytest.mark.long
+async def test_doctor_names_a_vm_that_a_migration_has_stopped_on_a_dead_host(storage):
+    web = await running_vm(storage, failover=False)
+    await host_dies_in_a_cold_migration(storage, web)
+    assert "no-failover" in (await finding(storage, "pools.fences"))["sentence"]
+    await storage.ask("POST", f"instances/{web['instance_id']}/stop", {})
+    assert (await finding(storage, "pools.fences"))["level"] == "ok"
+
+
 @pytest.mark.long
 async def test_the_vms_of_two_pools_leave_together(storage):
     web = await running_vm(storage)

@@ -55,7 +55,7 @@ async def last_number(queries: Queries, node_id: str, *, pools: Sequence[str]) -
 
 
 async def list_hosts_to_fence(queries: Queries, *, offline_ms: int) -> list[str]:
-    """Return the hosts that have been offline this long, should run a VM with failover, and have no workflow yet."""
+    """Return the hosts without a fence that have been offline this long, and should run or hand over a pooled VM."""
     return [row["node_id"] for row in await queries.fetch("fences.due", offline_ms=offline_ms)]
 
 

@@ -35,7 +35,7 @@ from bettercompute.services.network import connections, firewall_members, order_
 from bettercompute.services.secrets import instances as instance_secrets
 from bettercompute.services.storage import fences
 from bettercompute.services.storage import snapshots as pool_snapshots
-from bettercompute.store import capacity, customers, instance_workflows
+from bettercompute.store import capacity, customers
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.images import Image
 from bettercompute.store.instances import Instance
@@ -45,7 +45,6 @@ from bettercompute.vms.changes import Settings
 from bettercompute.vms.guest.guest_options import NO_OPTIONS, GuestOptions
 from bettercompute.vms.images import licences
 from bettercompute.vms.states import State, is_paused
-from bettercompute.workflows.data import MoveData
 
 __all__ = [
     "Asker",
@@ -478,7 +477,7 @@ async def follow_owner(asker: Asker, transaction: Transaction, instance: Instanc
         if not suspended:
             changes.resume_with_owner(entry, held.state)
             return
-        changes.suspend_with_owner(entry, runs=await _is_meant_to_run(transaction, held))
+        changes.suspend_with_owner(entry, runs=await workflows.is_meant_to_run(transaction, held))
 
     details = {"values": {"suspended": suspended}, "with_owner": True}
     return await editing.change(
@@ -494,19 +493,10 @@ async def _record_was_stopped(
     if suspended and has_own_suspension:  # the state before that suspension is recorded already
         return
     # `starts_at_resume`: the guest was running until its owner's suspension stopped it.
-    was_stopped = suspended and not (spec.starts_at_resume or await _is_meant_to_run(queries, held))
+    was_stopped = suspended and not (spec.starts_at_resume or await workflows.is_meant_to_run(queries, held))
     is_from_shop = spec.reference or spec.HasField("shop")
     if is_from_shop and was_stopped != spec.shop.was_stopped:
         spec.shop.was_stopped = was_stopped  # a resume clears it
-
-
-async def _is_meant_to_run(queries: Queries, held: Instance) -> bool:
-    """Return whether a guest runs, or is stopped only for its migration."""
-    if held.entry.state == messages.INSTANCE_STATE_RUNNING and held.state is not State.OFF:
-        return True
-    workflow = await instance_workflows.running(queries, held.instance_id)
-    # `runs`: it was running when the migration began. `stays_stopped`: somebody has stopped or suspended it since.
-    return workflow is not None and MoveData.of(workflow.data).runs and not workflow.stays_stopped
 
 
 async def usable_image(asker: Asker, transaction: Transaction, name: str, *, owner: str) -> Image:

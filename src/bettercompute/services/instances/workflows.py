@@ -25,10 +25,11 @@ from bettercompute.services.instances import engine, rows
 from bettercompute.services.instances.engine import TakeStep, note_failure, take_step
 from bettercompute.services.secrets.rules import check_node_access
 from bettercompute.store import capacity, instance_workflows, instances, outbox
-from bettercompute.store.database import Transaction
+from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.instances import Instance
 from bettercompute.text.nouns import workflow_noun
+from bettercompute.vms.states import State
 from bettercompute.workflows.data import BackupData, CopyingData, MoveData
 
 __all__ = ["TakeStep", "ask", "begin", "busy", "call_person", "cancel", "end", "note_failure", "store_of", "take_step"]
@@ -219,3 +220,12 @@ def with_entry(workflow: Workflow, *, before: messages.InstanceSpec, after: mess
     if data.changed_at_ms != before.changed_at_ms:
         return workflow
     return workflow.with_data(replace(data, changed_at_ms=after.changed_at_ms))
+
+
+async def is_meant_to_run(queries: Queries, held: Instance) -> bool:
+    """Return whether a guest runs, or is stopped only for its migration."""
+    if held.entry.state == messages.INSTANCE_STATE_RUNNING and held.state is not State.OFF:
+        return True
+    workflow = await instance_workflows.running(queries, held.instance_id)
+    # `runs`: it was running when the migration began. `stays_stopped`: somebody has stopped or suspended it since.
+    return workflow is not None and MoveData.of(workflow.data).runs and not workflow.stays_stopped

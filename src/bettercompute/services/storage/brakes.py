@@ -53,7 +53,7 @@ async def list_blocked_failovers(queries: Queries) -> list[BlockedFailover]:
     hosts_with_fence = {node_id for node_id, _ in stages}
     for node_id in sorted(hosts_with_fence.union(await fences.list_unreachable_pool_hosts(queries))):
         fencing = await fences.find_running_workflow(queries, node_id)
-        for vm in filter(failover.should_run, await failover.list_pooled_vms(queries, node_id)):
+        for vm in await failover.select_vms_to_run(queries, await failover.list_pooled_vms(queries, node_id)):
             if (pool := pool_by_name.get(vm.entry.pool.name)) is None:
                 continue
             stage = stages.get((node_id, pool.name))

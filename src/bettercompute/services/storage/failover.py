@@ -9,6 +9,7 @@ A VM's `entry` is its spec, and `handover.later` copies a spec with a newer time
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
@@ -22,7 +23,7 @@ from bettercompute.services.backups import chains
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.images import image_urls
-from bettercompute.services.instances import editing, guards, rows
+from bettercompute.services.instances import editing, guards, rows, workflows
 from bettercompute.services.migration import relocation, repairs
 from bettercompute.services.network import contests, reassignments
 from bettercompute.services.storage import disks, left_behind, restarts
@@ -63,6 +64,11 @@ def restart_sort_key(instance: Instance) -> tuple[bool, int, str]:
 def should_run(instance: Instance) -> bool:
     """Return whether a VM is neither stopped nor powered off by its guest."""
     return instance.entry.state == messages.INSTANCE_STATE_RUNNING and instance.state is not State.OFF
+
+
+async def select_vms_to_run(queries: Queries, vms: Iterable[Instance]) -> list[Instance]:
+    """Return the VMs that should run now, or as soon as the migration that has stopped them ends."""
+    return [vm for vm in vms if await workflows.is_meant_to_run(queries, vm)]
 
 
 async def list_fenced_vms(queries: Queries, node_id: str) -> list[Instance]:
@@ -169,7 +175,7 @@ async def reserve_candidate_hosts(transaction: Transaction, *, node_id: str) -> 
         return
     data = FenceData.of(workflow.data)
     reserved: set[str] = set()
-    for instance in filter(should_run, await list_fenced_vms(transaction, node_id)):
+    for instance in await select_vms_to_run(transaction, await list_fenced_vms(transaction, node_id)):
         if data.brakes.get(instance.instance_id) in (RestartBlocker.NO_FAILOVER, RestartBlocker.HELD_ELSEWHERE):
             continue
         with suppress(Refused):  # no host has its model of GPU
@@ -218,7 +224,7 @@ async def _restart_or_say_why_not(context: ServiceContext, transaction: Transact
     if (wait := await _why_guest_may_keep_its_addresses(transaction, instance, pool, now_ms=now_ms)) is not None:
         return wait
     needed = await placement_demand(transaction, instance)
-    if not should_run(instance):
+    if not await workflows.is_meant_to_run(transaction, instance):
         needed = await exclude_reserved_hosts(transaction, needed)
     target = await relocation.choose(transaction, instance.entry, needed)
     locked = await relocation.hold(transaction, instance, target)

@@ -29,7 +29,10 @@ SELECT DISTINCT h.node_id
          SELECT FROM pool_attachments t JOIN pool_disks d USING (disk_id)
            LEFT JOIN instances i ON i.allocation_id = t.allocation_id
           WHERE t.node_id = h.node_id AND d.pool = p.name AND NOT t.released
-            AND (i.instance_id IS NULL OR i.part_of IS NOT NULL OR i.state NOT IN ('stopped', 'off')))
+            AND (i.instance_id IS NULL OR i.part_of IS NOT NULL OR i.state NOT IN ('stopped', 'off')
+                 -- A migration stops its VM for a while, and waits for this host until the host is fenced.
+                 OR (SELECT w.type = 'move' FROM workflows w
+                      WHERE w.subject = 'instance/' || i.instance_id AND w.state = 'running')))
  ORDER BY h.node_id;
 
 -- name: fences.offline_hosts
