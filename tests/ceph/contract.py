@@ -1,5 +1,7 @@
 """What every `Cluster` does. The simulated one and real Ceph are held to the same steps."""
 
+from dataclasses import replace
+
 from bettercompute.daemon.storage.cluster import Grant
 
 
@@ -35,7 +37,7 @@ async def repeats_every_step(cluster):
     for _ in range(2):
         await cluster.unblock(grant.address)
         await cluster.remove_images({image: [first, second]}, sizes_bytes={image: 16 << 20})
-    assert await cluster.watchers(image) == frozenset()
+    assert await cluster.watchers(image) == await cluster.watchers(replace(image, pool="deleted")) == frozenset()
     assert (await cluster.create_image(image.name, size_bytes=1 << 20)).id != image.id
 
 

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from bettercompute.daemon.config import DaemonConfig
+from bettercompute.daemon.handlers import HandlerFailed
 from bettercompute.daemon.handlers._storage import StorageHandler
 from bettercompute.daemon.storage import capabilities, trash
 from bettercompute.daemon.storage import ceph as real
@@ -203,6 +204,49 @@ async def test_an_address_stays_blocked_until_every_pool_has_lifted_its_fence(la
         assert HOST in lab.ceph.run("ceph", "osd", "blocklist", "ls")
         await cluster.unblock(HOST)
     assert HOST not in lab.ceph.run("ceph", "osd", "blocklist", "ls")
+
+
+@pytest.mark.long
+async def test_a_key_follows_its_pool_through_a_rename_and_holds_no_fence_up_once_the_pool_is_deleted(lab):
+    ceph = lab.ceph
+    ceph.run("ceph", "config", "set", "mon", "mon_allow_pool_delete", "true")
+    made = await lab.run(disk(1, holder(HOST)))
+    ceph.add_pool("production")
+    cluster, pool = ceph.port("production"), messages.StoragePool(name="production", ceph_pool="production")
+
+    async def look():
+        lab.clock.now += 61_000
+        return (await lab.run(fence(1, HOST, pool=pool), cluster)).outcome
+
+    with lab.guest(HOST, keys_of(made)[HOST]) as guest:
+        assert guest("write -P 1")
+        ceph.run("ceph", "osd", "pool", "rename", "guests", "trial")
+        assert await look() == "watched"
+        ceph.add_pool("guests")
+        assert (await look(), guest("write -P 2")) == ("watched", True)
+    for name, outcome in (("trial", "waiting"), ("guests", "fenced")):
+        ceph.run("ceph", "osd", "pool", "rm", name, name, "--yes-i-really-really-mean-it")
+        assert await look() == outcome
+
+
+@pytest.mark.long
+async def test_a_check_warns_of_a_key_in_a_pool_that_the_agent_may_not_read(lab, tmp_path):
+    ceph, keyring = lab.ceph, tmp_path / "agent.keyring"
+    ceph.add_pool("trial")
+    await lab.run(disk(1, holder(HOST), pool=messages.StoragePool(name="trial", ceph_pool="trial")), ceph.port("trial"))
+    ceph.run("ceph", "auth", "get-or-create", "client.a", "mon", "allow *", "osd", "allow * pool=guests", "-o", keyring)
+    cluster = ceph.port(user="a", keyring=keyring)
+    with pytest.raises(HandlerFailed, match="trial"):
+        await lab.run(fence(1, HOST), cluster)
+    assert await lab.failed_checks(cluster) == {"watchers": "watchers-unknown", **lab.known_gaps()}
+    ceph.run("ceph", "auth", "rm", f"client.{holder(HOST).user}")
+    assert await lab.failed_checks(cluster) == lab.known_gaps()
+
+
+@pytest.mark.long
+async def test_a_pool_with_a_quota_is_described_without_a_manager(lab):
+    lab.ceph.run("ceph", "osd", "pool", "set-quota", "guests", "max_bytes", str(40 << 20))
+    assert (await lab.run(STATUS)).fullness == "ok"
 
 
 @pytest.mark.long

@@ -33,6 +33,7 @@ _REMOVING_MS: Final = 5 * 60_000
 _CLONE_SEARCH_TIMEOUT_MS: Final = 2 * 60_000
 # Ceph's default `nearfull` ratio for OSDs.
 _NEAR_QUOTA_PERCENT: Final = 85
+_MISSING_POOL_OR_IMAGE: Final = re.compile(rf"error (opening pool|listing watchers) .*\({errno.ENOENT}\)".encode())
 _ATTACKS: Final = {"read": "read another disk", "blocklist": "blocklist another host"}
 
 
@@ -56,16 +57,16 @@ class CephCluster:
         pools = {name: _pool_in(reply["osd dump"], name) for name in names}
         flags = {flag for pool in pools.values() for flag in pool["flags_names"].split(",")}
         # Without a manager, the monitors have no usage.
-        usage_by_pool = {pool["name"]: pool["stats"] for pool in reply["df"]["pools"]}
-        usage = usage_by_pool.get(reply["data pool"], {})
-        if any(_is_near_quota(pool, usage_by_pool.get(name, {})) for name, pool in pools.items()):
+        usage = next((pool["stats"] for pool in reply["df"]["pools"] if pool["name"] == reply["data pool"]), {})
+        used_bytes, available_bytes = _used_and_available_bytes(usage, reply["quotas"].get(reply["data pool"]))
+        if any(map(_is_near_quota, reply["quotas"].values())):
             flags.add("nearfull")
         return PoolDescription(
             monitors=tuple(map(_preferred_address, address_lists)),
             ceph_version=_oldest_version(reply["mon versions"]),
             osds=len(osds),
-            used_bytes=usage.get("stored", 0),
-            available_bytes=_available_bytes(pools[reply["data pool"]], usage),
+            used_bytes=used_bytes,
+            available_bytes=available_bytes,
             fullness="full" if "full" in flags else "nearfull" if flags & {"nearfull", "backfillfull"} else "ok",
             own_addresses=answers.parse_addresses(reply["own"]),
             server_addresses=health.server_addresses(reply),
@@ -105,7 +106,22 @@ class CephCluster:
             mon_host=await self.programs.call("configured_monitors"),
             config=str(self.programs.settings.config),
         )
-        return [*warnings, *_key_checks(allowed, data_pool=own_pool)]
+        return [*warnings, *await self._check_watchers(), *_key_checks(allowed, data_pool=own_pool)]
+
+    async def _check_watchers(self) -> list[messages.HostCheck]:
+        """Warn of a pool that would stop automatic fences, which need the watchers of a host's disks in all pools."""
+        for pool, grant in {grant.image.pool: grant for grant in await self.grants()}.items():
+            try:
+                await self.watchers(grant.image)
+            except HandlerFailed as error:
+                message = (
+                    f"hosts with keys to the Ceph pool {pool}, such as client.{grant.user}, cannot be fenced "
+                    f"automatically ({error.message}): make the pool readable for this agent, or delete unused keys"
+                )
+                return [
+                    messages.HostCheck(name="watchers", outcome="warning", reason="watchers-unknown", message=message)
+                ]
+        return []
 
     async def read(self, names: Collection[str]) -> dict[str, str]:
         """Return these records by name. A missing one is the empty string."""
@@ -178,12 +194,20 @@ class CephCluster:
         await self._remove(images, sizes_bytes=sizes_bytes, listing_ms=_LISTING_MS)
 
     async def watchers(self, image: Image) -> frozenset[str]:
-        """Return the IP addresses that have an image open, without opening it."""
-        outcome = await replace(self.programs, pool=image.pool).run("rados", "listwatchers", f"rbd_header.{image.id}")
-        missing_image_error = rf"error listing watchers .*\({errno.ENOENT}\)".encode()
-        if outcome.exit_code and not re.search(missing_image_error, outcome.stderr):
+        """Return the IP addresses that have an image open, without opening it.
+
+        `image.pool` may come from a key, which outlives its pool. If that pool was only renamed, its clients write on.
+        So an image counts as missing only if no pool has it.
+        """
+        list_watchers = ("rados", "listwatchers", f"rbd_header.{image.id}")
+        outcome = await replace(self.programs, pool=image.pool).run(*list_watchers)
+        if not outcome.exit_code:
+            return answers.parse_addresses(outcome.stdout.decode(errors="replace"))
+        if not _MISSING_POOL_OR_IMAGE.search(outcome.stderr):
             raise failure(outcome)
-        return answers.parse_addresses(outcome.stdout.decode(errors="replace"))
+        pools = await self.programs.call("pools_with_image", image_id=image.id)
+        printed = [await replace(self.programs, pool=pool).output(*list_watchers) for pool in pools]
+        return answers.parse_addresses(b"\n".join(printed).decode(errors="replace"))
 
     async def newest_snapshot_number(self, image: Image) -> int:
         """Return the highest snapshot number assigned in the pool that holds the image's data."""
@@ -326,20 +350,23 @@ def _oldest_version(banners: Collection[str]) -> str:
     return ".".join(min(versions, key=lambda parts: [int(part) for part in parts], default=()))
 
 
-def _is_near_quota(pool: Mapping[str, Any], usage: Mapping[str, int]) -> bool:
+def _is_near_quota(quota: Mapping[str, int]) -> bool:
     """Return whether a pool has nearly used up a quota. Ceph flags it only at the quota, when all writes wait."""
-    quota_by_figure = {"stored": pool.get("quota_max_bytes", 0), "objects": pool.get("quota_max_objects", 0)}
-    return any(
-        quota and usage.get(figure, 0) * 100 >= quota * _NEAR_QUOTA_PERCENT for figure, quota in quota_by_figure.items()
-    )
+    limits_and_counts = ((quota[f"quota_max_{unit}"], quota[f"current_num_{unit}"]) for unit in ("bytes", "objects"))
+    return any(limit and count * 100 >= limit * _NEAR_QUOTA_PERCENT for limit, count in limits_and_counts)
 
 
-def _available_bytes(pool: Mapping[str, Any], usage: Mapping[str, int]) -> int:
-    """Return how much more a pool can store. Ceph's `max_avail` ignores the pool's quota."""
+def _used_and_available_bytes(usage: Mapping[str, int], quota: Mapping[str, int] | None) -> tuple[int, int]:
+    """Return the figures of `df`, or those of `osd pool get-quota` if the quota leaves less free space.
+
+    A quota counts each object up to its end. `stored` in `df` leaves out the holes, such as what a guest has trimmed.
+    """
     available_bytes = usage.get("max_avail", 0)
-    if quota_bytes := int(pool.get("quota_max_bytes", 0)):
-        return min(available_bytes, max(quota_bytes - usage.get("stored", 0), 0))
-    return available_bytes
+    if quota and quota["quota_max_bytes"]:
+        left_bytes = max(quota["quota_max_bytes"] - quota["current_num_bytes"], 0)
+        if left_bytes < available_bytes:
+            return max(quota["current_num_bytes"], 0), left_bytes
+    return usage.get("stored", 0), available_bytes
 
 
 def _pool_in(osd_map: dict[str, Any], name: str) -> dict[str, Any]:

@@ -100,7 +100,23 @@ class _Pool:
     def describe(self) -> dict[str, Any]:
         prefixes = ("mon dump", "mon versions", "osd dump", "df", "status")
         answers = {prefix: self.ask({"prefix": prefix}) for prefix in prefixes}
-        return {**answers, "own": self.own_addresses(), "data pool": self._default_data_pool()}
+        data_pool = self._default_data_pool()
+        quotas = {}
+        for name in {self._name, data_pool}:
+            with _Ignoring(errno.ENOENT):  # no manager has reported the pool's usage yet
+                quotas[name] = self.ask({"prefix": "osd pool get-quota", "pool": name})
+        return {**answers, "own": self.own_addresses(), "data pool": data_pool, "quotas": quotas}
+
+    def pools_with_image(self, image_id: str) -> list[str]:
+        """Return the pools that have an image's header. Those of CephFS and RGW are left out: they may be down."""
+        found = []
+        for name in self._cluster.list_pools():
+            pool = self._cluster.open_ioctx(name)
+            if "rbd" in (pool.application_list() or ["rbd"]):
+                with _Ignoring(errno.ENOENT):
+                    pool.stat(f"rbd_header.{image_id}")
+                    found.append(name)
+        return found
 
     def record_data_pool(self, image_id: str) -> None:
         """Copy the data pool from a new image's header, which its host can forge later."""

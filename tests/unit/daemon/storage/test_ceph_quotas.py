@@ -21,7 +21,8 @@ from bettercompute.daemon.storage.ceph import CephCluster
 )
 async def test_a_quota_limits_the_free_space_and_is_reported_before_writes_wait(name, settings, expected):
     unlimited = {"flags_names": "hashpspool", "quota_max_bytes": 0, "quota_max_objects": 0}
-    usage, names = {"stored": 900, "objects": 90, "max_avail": 5000}, ("guests", "data")
+    usage, names = {"stored": 600, "objects": 90, "max_avail": 5000}, ("guests", "data")
+    counted = {"current_num_bytes": 900, "current_num_objects": 90}  # guests have trimmed a third
 
     async def call(_):
         usual = {"size": 3, "min_size": 2, **unlimited}
@@ -32,6 +33,7 @@ async def test_a_quota_limits_the_free_space_and_is_reported_before_writes_wait(
             "osd dump": {"osds": [], "pools": pools},
             "df": {"pools": [{"name": each, "stats": usage} for each in names]},
             "status": {"quorum": [], "mgrmap": {"available": False}},
+            "quotas": {pool["pool_name"]: pool | counted for pool in pools},
             "own": "",
             "data pool": "data",
         }
