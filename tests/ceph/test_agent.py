@@ -24,6 +24,7 @@ from tests.ceph.lab import CHECK, Lab, lab
 from tests.e2e.conftest import until
 from tests.hosts import namespaces
 from tests.hosts.namespaces import HOST, ROUTER, SECOND_HOST
+from tests.manual_clock import ManualClock
 from tests.unit.daemon.handler_bench import handler_bench
 from tests.unit.daemon.storage.agents import DISK, IMAGE, STATUS, disk, fence, force, holder, keys_of, unfence
 
@@ -152,6 +153,31 @@ async def test_a_check_warns_of_a_monitor_that_the_agents_configuration_lacks(tm
 
 
 @pytest.mark.long
+async def test_a_restarted_agent_reaches_ceph_while_the_only_monitor_of_its_configuration_is_down(tmp_path):
+    with (
+        namespaces.site() as site,
+        namespaces.second_host(site) as second,
+        ceph_cluster(site.router, tmp_path / "ceph", others={HOST: site.host, SECOND_HOST: second}) as ceph,
+    ):
+        short = tmp_path / "short.conf"
+        short.write_text(ceph.config.read_text().replace(f"v2:{ROUTER}:3300,v2:{HOST}:3300,", ""))
+        config = DaemonConfig(state_dir=tmp_path, storage=StorageSettings(config=short))
+
+        async def run_on_new_agent(kind, payload):
+            part = StoragePart(clock=ManualClock(), keeps_trash=lambda: False)
+            await part.start(config)
+            return await part.run(
+                SimpleNamespace(kind=kind, payload=payload, run_program=ceph.port().programs.run_program)
+            )
+
+        await run_on_new_agent(*CHECK)
+        ceph.kill(f"mon@{SECOND_HOST}")
+        until(lambda: json.loads(ceph.run("ceph", "status", "-f", "json"))["quorum"] == [0, 1], what="a new quorum")
+        assert keys_of(await run_on_new_agent(*disk(1, holder(SECOND_HOST))))
+        assert (await run_on_new_agent(*fence(1, SECOND_HOST))).outcome == "waiting"
+
+
+@pytest.mark.long
 async def test_an_object_whose_name_is_no_text_keeps_no_disk_from_being_removed(lab):
     cluster = lab.ceph.port()
     image = await cluster.create_image(IMAGE, size_bytes=1 << 24)
@@ -275,7 +301,7 @@ async def test_a_full_pool_still_fences_and_loses_all_objects_of_a_deleted_disk_
 
 @pytest.mark.long
 async def test_the_executor_runs_the_agents_programs(lab, tmp_path):
-    config = DaemonConfig(storage=StorageSettings(config=lab.ceph.config))
+    config = DaemonConfig(state_dir=tmp_path, storage=StorageSettings(config=lab.ceph.config))
     part = StoragePart(clock=lab.clock, keeps_trash=lambda: False)
     await part.start(config)
     with lab.ceph.network.entered():

@@ -50,6 +50,7 @@ class CephCluster:
     async def describe(self) -> PoolDescription:
         """Ask the monitors about the pool."""
         reply = await self.programs.call("describe")
+        await self.programs.fallback.remember(reply["mon dump"])
         address_lists = [monitor["public_addrs"]["addrvec"] for monitor in reply["mon dump"]["mons"]]
         osds = reply["osd dump"]["osds"]
         # Images may keep their data in a second Ceph pool, such as an erasure-coded one. Either pool can be full.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 
 from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.handlers import HandlerContext, HandlerFailed
@@ -12,6 +13,7 @@ from bettercompute.daemon.simulated_ceph import FolderCeph
 from bettercompute.daemon.storage.agent import StorageAgent
 from bettercompute.daemon.storage.ceph import CephCluster
 from bettercompute.daemon.storage.cluster import StorageBackend
+from bettercompute.daemon.storage.monitors import MonitorFallback
 from bettercompute.daemon.storage.programs import CephPrograms
 from bettercompute.daemon.storage.simulated import SimulatedCluster
 from bettercompute.daemon.storage_settings import StorageSettings
@@ -27,6 +29,7 @@ class StoragePart:
 
     def __init__(self, *, clock: Clock, keeps_trash: Callable[[], bool], backend: StorageBackend | None = None) -> None:
         self._settings = StorageSettings()
+        self._monitors_path: Path | None = None
         self._backend = backend
         self._clock = clock
         self._agent = StorageAgent(
@@ -36,6 +39,7 @@ class StoragePart:
     async def start(self, config: DaemonConfig) -> None:
         """Follow this configuration."""
         self._settings = config.storage
+        self._monitors_path = config.state_dir / "ceph-monitors"
 
     async def close(self) -> None:
         """Do nothing: the executor ends the commands."""
@@ -63,6 +67,11 @@ class StoragePart:
         if self._settings.config is None:
             why = 'this storage agent has no cluster: set `config = "/etc/ceph/ceph.conf"` under [storage]'
             raise HandlerFailed("not-configured", why)
-        programs = CephPrograms(settings=self._settings, pool=ceph_pool, run_program=context.run_program)
+        programs = CephPrograms(
+            settings=self._settings,
+            pool=ceph_pool,
+            run_program=context.run_program,
+            fallback=MonitorFallback(self._monitors_path),
+        )
         async with programs.connected() as connected:
             return await run(CephCluster(connected))

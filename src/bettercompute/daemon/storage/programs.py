@@ -9,7 +9,7 @@ import json
 import shutil
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -17,6 +17,7 @@ from typing import Any, Final
 from bettercompute.daemon.handlers import HandlerFailed, ProgramOutcome, ProgramRunner
 from bettercompute.daemon.storage.cluster import CephTimeout
 from bettercompute.daemon.storage.conversation import ChildProcessClient
+from bettercompute.daemon.storage.monitors import MonitorFallback
 from bettercompute.daemon.storage_settings import StorageSettings
 
 __all__: list[str] = []
@@ -53,6 +54,7 @@ class CephPrograms:
     """The default time limit of a call or a program."""
     conversation: ChildProcessClient | None = None
     """The `librados_child` process that calls share inside `connected`. None: each call starts its own."""
+    fallback: MonitorFallback = field(default_factory=MonitorFallback)
 
     @contextlib.asynccontextmanager
     async def connected(self) -> AsyncIterator[CephPrograms]:
@@ -69,6 +71,7 @@ class CephPrograms:
     ) -> Any:
         """Return the value of a method in `librados_child`. Unless `once`, it is called again after a crash."""
         keyring = {"keyring": str(self.settings.keyring)} if self.settings.keyring else {}
+        override = {"mon_host_override": self.fallback.mon_host} if self.fallback.mon_host else {}
         timeout_ms = timeout_ms or self.answer_ms
         request = {
             "config": str(self.settings.config),
@@ -77,6 +80,7 @@ class CephPrograms:
                 # Half of our timeout, in seconds, so that the child can report that no monitor answers.
                 "client_mount_timeout": str(self.answer_ms // 2000),
                 **({"key": login.key} if login else keyring),
+                **override,
             },
             "pool": self.pool,
             "action": action,
@@ -90,13 +94,18 @@ class CephPrograms:
         if outcome.exit_code or not outcome.stdout:
             raise failure(outcome)
         answer = json.loads(outcome.stdout)
-        if "value" not in answer:  # the child reports an exception instead
-            raise self._explain(answer["stage"], answer["errno"], answer["error"][:_MESSAGE_CHARACTERS_MAX])
-        return answer["value"]
+        if "value" in answer:  # otherwise the child reports an exception
+            return answer["value"]
+        has_found_no_monitor = (answer["stage"], answer["errno"]) == ("connect", errno.ETIMEDOUT)
+        if has_found_no_monitor and not override and await self.fallback.activate():
+            return await self.call(action, login=login, timeout_ms=timeout_ms, once=once, **arguments)
+        raise self._explain(answer["stage"], answer["errno"], answer["error"][:_MESSAGE_CHARACTERS_MAX])
 
     async def run(self, *argv: str, login: Login | None = None) -> ProgramOutcome:
         """Run `rbd` or `rados` on the pool. The caller judges the exit code."""
         options = ["--conf", str(self.settings.config), "--pool", self.pool, "--log-file", "", "--admin-socket", ""]
+        if self.fallback.mon_host:
+            options += ["--mon-host-override", self.fallback.mon_host]
         if login:
             options += ["--id", login.user, "--keyfile", "-"]
         else:

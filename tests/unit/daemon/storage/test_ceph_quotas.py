@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from bettercompute.daemon.storage.ceph import CephCluster
+from bettercompute.daemon.storage.monitors import MonitorFallback
 
 
 @pytest.mark.parametrize(
@@ -38,5 +39,5 @@ async def test_a_quota_limits_the_free_space_and_is_reported_before_writes_wait(
             "data pool": "data",
         }
 
-    described = await CephCluster(SimpleNamespace(pool="guests", call=call)).describe()
+    described = await CephCluster(SimpleNamespace(pool="guests", call=call, fallback=MonitorFallback())).describe()
     assert (described.fullness, described.available_bytes) == expected
