@@ -58,7 +58,7 @@ class CephCluster:
         pools = {name: _pool_in(reply["osd dump"], name) for name in names}
         flags = {flag for pool in pools.values() for flag in pool["flags_names"].split(",")}
         # Without a manager, the monitors have no usage.
-        usage = next((pool["stats"] for pool in reply["df"]["pools"] if pool["name"] == reply["data pool"]), {})
+        usage = {pool["name"]: pool["stats"] for pool in reply["df"]["pools"]}.get(reply["data pool"], {})
         used_bytes, available_bytes = _used_and_available_bytes(usage, reply["quotas"].get(reply["data pool"]))
         if any(map(_is_near_quota, reply["quotas"].values())):
             flags.add("nearfull")
