@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from bettercompute.daemon.config import DaemonConfig
+from bettercompute.daemon.handlers import HandlerFailed
 from bettercompute.daemon.handlers._storage import StorageHandler
 from bettercompute.daemon.storage import capabilities, trash
 from bettercompute.daemon.storage import ceph as real
@@ -23,6 +24,7 @@ from tests.ceph.lab import CHECK, Lab, lab
 from tests.e2e.conftest import until
 from tests.hosts import namespaces
 from tests.hosts.namespaces import HOST, ROUTER, SECOND_HOST
+from tests.manual_clock import ManualClock
 from tests.unit.daemon.handler_bench import handler_bench
 from tests.unit.daemon.storage.agents import DISK, IMAGE, STATUS, disk, fence, force, holder, keys_of, unfence
 
@@ -151,6 +153,31 @@ async def test_a_check_warns_of_a_monitor_that_the_agents_configuration_lacks(tm
 
 
 @pytest.mark.long
+async def test_a_restarted_agent_reaches_ceph_while_the_only_monitor_of_its_configuration_is_down(tmp_path):
+    with (
+        namespaces.site() as site,
+        namespaces.second_host(site) as second,
+        ceph_cluster(site.router, tmp_path / "ceph", others={HOST: site.host, SECOND_HOST: second}) as ceph,
+    ):
+        short = tmp_path / "short.conf"
+        short.write_text(ceph.config.read_text().replace(f"v2:{ROUTER}:3300,v2:{HOST}:3300,", ""))
+        config = DaemonConfig(state_dir=tmp_path, storage=StorageSettings(config=short))
+
+        async def run_on_new_agent(kind, payload):
+            part = StoragePart(clock=ManualClock(), keeps_trash=lambda: False)
+            await part.start(config)
+            return await part.run(
+                SimpleNamespace(kind=kind, payload=payload, run_program=ceph.port().programs.run_program)
+            )
+
+        await run_on_new_agent(*CHECK)
+        ceph.kill(f"mon@{SECOND_HOST}")
+        until(lambda: json.loads(ceph.run("ceph", "status", "-f", "json"))["quorum"] == [0, 1], what="a new quorum")
+        assert keys_of(await run_on_new_agent(*disk(1, holder(SECOND_HOST))))
+        assert (await run_on_new_agent(*fence(1, SECOND_HOST))).outcome == "waiting"
+
+
+@pytest.mark.long
 async def test_an_object_whose_name_is_no_text_keeps_no_disk_from_being_removed(lab):
     cluster = lab.ceph.port()
     image = await cluster.create_image(IMAGE, size_bytes=1 << 24)
@@ -206,6 +233,49 @@ async def test_an_address_stays_blocked_until_every_pool_has_lifted_its_fence(la
 
 
 @pytest.mark.long
+async def test_a_key_follows_its_pool_through_a_rename_and_holds_no_fence_up_once_the_pool_is_deleted(lab):
+    ceph = lab.ceph
+    ceph.run("ceph", "config", "set", "mon", "mon_allow_pool_delete", "true")
+    made = await lab.run(disk(1, holder(HOST)))
+    ceph.add_pool("production")
+    cluster, pool = ceph.port("production"), messages.StoragePool(name="production", ceph_pool="production")
+
+    async def look():
+        lab.clock.now += 61_000
+        return (await lab.run(fence(1, HOST, pool=pool), cluster)).outcome
+
+    with lab.guest(HOST, keys_of(made)[HOST]) as guest:
+        assert guest("write -P 1")
+        ceph.run("ceph", "osd", "pool", "rename", "guests", "trial")
+        assert await look() == "watched"
+        ceph.add_pool("guests")
+        assert (await look(), guest("write -P 2")) == ("watched", True)
+    for name, outcome in (("trial", "waiting"), ("guests", "fenced")):
+        ceph.run("ceph", "osd", "pool", "rm", name, name, "--yes-i-really-really-mean-it")
+        assert await look() == outcome
+
+
+@pytest.mark.long
+async def test_a_check_warns_of_a_key_in_a_pool_that_the_agent_may_not_read(lab, tmp_path):
+    ceph, keyring = lab.ceph, tmp_path / "agent.keyring"
+    ceph.add_pool("trial")
+    await lab.run(disk(1, holder(HOST), pool=messages.StoragePool(name="trial", ceph_pool="trial")), ceph.port("trial"))
+    ceph.run("ceph", "auth", "get-or-create", "client.a", "mon", "allow *", "osd", "allow * pool=guests", "-o", keyring)
+    cluster = ceph.port(user="a", keyring=keyring)
+    with pytest.raises(HandlerFailed, match="trial"):
+        await lab.run(fence(1, HOST), cluster)
+    assert await lab.failed_checks(cluster) == {"watchers": "watchers-unknown", **lab.known_gaps()}
+    ceph.run("ceph", "auth", "rm", f"client.{holder(HOST).user}")
+    assert await lab.failed_checks(cluster) == lab.known_gaps()
+
+
+@pytest.mark.long
+async def test_a_pool_with_a_quota_is_described_without_a_manager(lab):
+    lab.ceph.run("ceph", "osd", "pool", "set-quota", "guests", "max_bytes", str(40 << 20))
+    assert (await lab.run(STATUS)).fullness == "ok"
+
+
+@pytest.mark.long
 async def test_a_full_pool_still_fences_and_loses_all_objects_of_a_deleted_disk_whatever_its_header_says(tmp_path):
     settings = {"osd pg stat report interval max": 1}
     with namespaces.site() as site, ceph_cluster(site.router, tmp_path, store="bluestore", settings=settings) as ceph:
@@ -231,7 +301,7 @@ async def test_a_full_pool_still_fences_and_loses_all_objects_of_a_deleted_disk_
 
 @pytest.mark.long
 async def test_the_executor_runs_the_agents_programs(lab, tmp_path):
-    config = DaemonConfig(storage=StorageSettings(config=lab.ceph.config))
+    config = DaemonConfig(state_dir=tmp_path, storage=StorageSettings(config=lab.ceph.config))
     part = StoragePart(clock=lab.clock, keeps_trash=lambda: False)
     await part.start(config)
     with lab.ceph.network.entered():
