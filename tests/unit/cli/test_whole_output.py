@@ -18,7 +18,7 @@ def saved(tmp_path, command):
 
 
 def test_a_download_resumes_where_it_broke_off(tmp_path, monkeypatch):
-    def download(*_, from_offset, is_partial):
+    def download(*_, from_offset, accepts_partial):
         yield b"abcdef"[from_offset : from_offset + 2]
         if from_offset < 4:
             raise Unavailable("gone", reason="node-away")
@@ -29,8 +29,8 @@ def test_a_download_resumes_where_it_broke_off(tmp_path, monkeypatch):
 
 
 def test_the_tail_of_an_old_daemon_never_passes_for_the_whole(tmp_path, monkeypatch):
-    def download(*_, from_offset, is_partial):
-        if not is_partial:
+    def download(*_, from_offset, accepts_partial):
+        if not accepts_partial:
             raise refuse(Reason.CONFLICT, "upgrade it")
         yield b"ef"
 
