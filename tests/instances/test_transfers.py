@@ -1,10 +1,15 @@
 """An admin gives an instance to another customer: the bill, the backups and the history part at that second."""
 
+import asyncio
 import json
 from decimal import Decimal
+from types import SimpleNamespace
 
 import pytest
+import typer
+from typer.testing import CliRunner
 
+from bettercompute.cli.instances import usage
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.services.instances import lifecycle
@@ -223,3 +228,36 @@ async def test_only_a_restored_database_learns_of_a_transfer_from_the_host(shop,
     await shop.signs("h1", status, at_ms=shop.now_ms, room=host_room(), knows_assignments=True)
     assert [len(await items(shop, "instances", who)) for who in ("acme", "zeta")] == ([0, 1] if is_restored else [1, 0])
     assert [one["owner"] for one in await items(shop, "ledger/adopted", "admin")] == ["zeta"] * is_restored
+
+
+async def test_the_usage_of_a_period_is_split_between_the_owners(shop, monkeypatch):
+    async def send(day, sent_bytes):
+        await shop.turn_to(at(day))
+        await shop.sends(web, sent_bytes)
+        await shop.obeys()
+
+    def pages(path, **query):
+        asking = shop.ask("GET", path.removeprefix("/v1/"), **{key: value for key, value in query.items() if value})
+        return asyncio.run_coroutine_threadsafe(asking, loop).result()["items"]
+
+    async def sums(*words):
+        done = await asyncio.to_thread(CliRunner().invoke, command, [*words, "--json"], catch_exceptions=False)
+        return [(row["owner"], row["sent_bytes"]) for row in map(json.loads, done.stdout.splitlines())]
+
+    loop, command = asyncio.get_running_loop(), typer.Typer()
+    command.command()(usage.usage)
+    monkeypatch.setattr(usage.ApiClient, "from_environment", lambda _: SimpleNamespace(pages=pages))
+    web = await shop.order("web")
+    await send(2, 100)
+    await shop.turn_to(at(3))
+    await transfer(shop)
+    await send(4, 20)
+    assert await sums() == await sums("web") == [("acme", 100), ("zeta", 20)]
+
+    await shop.turn_to(at(5))
+    await transfer(shop, "acme")
+    await send(6, 3)
+    assert await sums() == [("acme", 103), ("zeta", 20)]
+
+    await shop.order("web", owner="zeta")
+    assert ("zeta", 20) in await sums("web", "--owner", "zeta"), "its newer instance of that name hides nothing"

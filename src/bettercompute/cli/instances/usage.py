@@ -60,8 +60,9 @@ def usage(
     if first and until and first >= until:
         raise typer.BadParameter(f"--until {until} must be after --since {first}, because that day does not count")
     client = ApiClient.from_environment(api)
-    # Look the name up among deleted instances too. Several instances may have had it.
-    name_matches = client.pages("/v1/instances", name=instance, owner=owner, all=True) if instance else ()
+    # Look the name up among deleted instances too. Several instances may have had it. Do not filter by owner here,
+    # because an instance may have been transferred since the period.
+    name_matches = client.pages("/v1/instances", name=instance, all=True) if instance else ()
     # If no instance has that name, the argument is taken as an id. None selects all instances.
     instance_ids = [match["instance_id"] for match in name_matches] or [instance]
     days = (
@@ -98,10 +99,11 @@ def usage(
 
 
 def _sums(days: Iterable[Mapping[str, Any]], *, period: Mapping[str, str | None]) -> list[dict[str, Any]]:
-    sums: dict[str, dict[str, Any]] = {}
+    """Return a sum for each instance and owner, so that a transferred instance is billed to both of its customers."""
+    sums: dict[tuple[str, str | None], dict[str, Any]] = {}
     for day in days:
         empty = {name: day[name] for name in ("instance_id", "name", "owner")} | dict.fromkeys(_COUNTERS, 0)
-        total = sums.setdefault(day["instance_id"], {**empty, **period})
+        total = sums.setdefault((day["instance_id"], day["owner"]), {**empty, **period})
         for name in _COUNTERS:
             total[name] += day[name]
         total["gpus"] = day.get("gpus", 0)
