@@ -4,11 +4,13 @@ import asyncio
 import json
 from datetime import UTC, datetime
 from decimal import Decimal
+from ipaddress import ip_network
 
 import pytest
 
 from bettercompute.daemon.instances.migration.handover import RELEASED
 from bettercompute.protocol import messages
+from bettercompute.vms.network.floating import address_in
 from tests.instances.address_site import SHOP, served, site
 from tests.instances.made_up_hosts import host_room
 from tests.instances.reporting_plane import status
@@ -369,3 +371,26 @@ async def test_public_ports_change_hosts_only_when_that_is_asked_for(shop, site,
     assert (await shop.ask("GET", "capacity/h1/ports"))["ports_used"] == 0
     changes = await shop.database.query("SELECT payload::text FROM outbox WHERE payload ->> 'why' = 'it has moved'")
     assert [json.loads(text)["after"] for (text,) in changes] == [{"ports": ["192.0.2.2:20002 to tcp/22"]}]
+
+
+async def test_only_the_address_that_a_host_withholds_has_failed(shop, site):
+    for name, version in (("four", 4), ("six", 6)):
+        await site.add(name, version=version)
+        await site.assign("web", name)
+        await site.sign("h1")
+    [entry] = await site.entries("h1")
+    four, six = sorted(
+        (address_in(ip_network(one.prefix)) for one in entry.floating_addresses), key=lambda ip: ip.version
+    )
+    for reason, message, failed in (
+        ("address-in-use", f"the guest gets {four} within two minutes", ["four"]),
+        ("address-in-use", f"the guest gets {four}0 within two minutes", []),
+        ("address-in-use", f"another guest of this host has {four}/32", ["four"]),
+        ("no-uplink", f"the host has no uplink for {six}: give it a route", ["six"]),
+        ("no-uplink", f"the host has no uplink for {six}:2: give it a route", []),
+        ("no-ipv6", "IPv6 is switched off on the host", ["six"]),
+    ):
+        await shop.turn_to(shop.now_ms + 1000)
+        troubled = status(entry, messages.INSTANCE_STATE_RUNNING, made=True, reason=reason, message=message)
+        await shop.signs("h1", troubled, at_ms=shop.now_ms, room=host_room(), knows_assignments=True)
+        assert [name for name in ("four", "six") if await site.address(name) == ("failed", "web")] == failed, message

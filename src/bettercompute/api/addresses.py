@@ -6,6 +6,7 @@ A floating address is a public IP address that belongs to a customer, who assign
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from ipaddress import IPv4Network, ip_network
 from typing import Annotated, Final
@@ -417,12 +418,19 @@ def _unassigned_message(address: Floating, caller: Principal) -> str:
 
 def _assigned_status(address: Floating, holder: Instance, caller: Principal) -> tuple[str, str]:
     """Return the state and the message of an address that is in an instance's spec."""
-    # The host's message names the address that it withholds, which may be another one of the instance.
-    if holder.reason in _WITHHELD_REASONS and str(floating.address_in(address.prefix)) in holder.message:
+    if _is_withheld(address, holder):
         return "failed", holder.message if caller.owner is None else "its host withholds it: contact support"
     if holder.state in (State.STARTING, State.STOPPING):
         return "assigning", "" if holder.host_away_since_ms is None else "its host is offline"
     return "assigned", "" if holder.state is State.RUNNING else f"the instance is {holder.state}"
+
+
+def _is_withheld(address: Floating, holder: Instance) -> bool:
+    """Return whether the host's report is about this address, and not about another one of the instance."""
+    if holder.reason == "no-ipv6":  # the message names no address, because this affects all
+        return address.prefix.version == 6
+    whole_address = rf"(?<!\S){re.escape(str(floating.address_in(address.prefix)))}(/[0-9]+)?[:,.]?(?!\S)"
+    return holder.reason in _WITHHELD_REASONS and re.search(whole_address, holder.message) is not None
 
 
 def _release_blocker_message(previous: Instance | None, caller: Principal) -> str:
