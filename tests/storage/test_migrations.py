@@ -3,6 +3,7 @@
 import pytest
 
 from bettercompute.daemon.instances.runtime import InstanceFailed
+from bettercompute.errors import Unavailable
 from bettercompute.protocol import messages
 from bettercompute.services.migration import moves
 from bettercompute.services.secrets import pool_keys
@@ -505,3 +506,27 @@ async def test_a_boot_volume_that_ends_with_its_vm_survives_migrations(storage):
         assert (await storage.ask("GET", "volumes/web-boot"))["instance_id"] == web["instance_id"]
         assert (await quota_in_use(storage), await ledger(storage)) == (held, billed)
     assert storage.content(web).count(b"one\n") == 2
+
+
+@pytest.mark.parametrize("is_stopped", [True, False])
+async def test_a_cold_pooled_vm_does_not_hold_up_a_drain_while_the_backup_storage_is_down(
+    storage, web, monkeypatch, is_stopped
+):
+    async def is_down(_context):
+        raise Unavailable("the backup storage does not answer")
+
+    local = await storage.create("local", node_id="h1")
+    if is_stopped:
+        await storage.do(web, "stop", "stopped")
+    else:  # after a failed live migration, a drain plans a cold one
+        storage.hosts["h2"].failures = {"expect": InstanceFailed("poorer-cpu", "avx512f")}
+        await storage.move(web)
+        await storage.ends(web, "failed")
+        await is_held_by(storage, "h1")
+        storage.hosts["h2"].failures = {}
+    monkeypatch.setattr("bettercompute.api.moves.check_store", is_down)
+    plan = await storage.ask("POST", "capacity/drain", {"node_id": "h1"})
+    assert {one["name"]: one["live"] for one in plan["instances"]} == {"local": True, "web": False}
+    await runs_on(storage, local, "h2")
+    await is_held_by(storage, "h2")
+    assert storage.store.files == {}

@@ -184,9 +184,11 @@ async def drain_host(
     live = request.live
     needs_store = any(_may_use_backup_storage(leaving, live_only=bool(live)) for leaving in shape.instances)
     store_fault = await _store_fault(context) if needs_store and not skip_store_check else ""
-    if store_fault and all(leaving.live for leaving in shape.instances):
-        # Only the fallback to cold migration needs the backup storage, so drain without that fallback.
-        live = True
+    if store_fault and all(leaving.live or not leaving.copies_disks for leaving in shape.instances):
+        # Only the fallback to cold migration needs the backup storage, so drain without that fallback. If a pooled VM
+        # is planned with a restart, `restartable` below forbids the fallback for the others instead.
+        if not any(map(_needs_restart, shape.instances)):
+            live = True
         store_fault = ""
     elif store_fault:  # a dry run shows that every instance stays, and a real request is refused below
         shape = _with_no_migrations(shape, store_fault)
