@@ -107,7 +107,9 @@ async def get_instance_table(
     database, owner = context.database, caller.owner
     # The tag is the id of the oldest open transaction. Every change that this response misses has that id or a higher.
     horizon = await instance_views.horizon(database)
-    since_transaction = _parse_tag(since, horizon=horizon)
+    # Changes cannot say that an instance has left a label scope without naming instances outside it.
+    has_label_scope = caller.labels is not None and not owner
+    since_transaction = None if has_label_scope else _parse_tag(since, horizon=horizon)
     page = await instance_views.page(
         database, since=since_transaction, owner=owner, after=after or "", page_size=_PAGE_ROWS
     )

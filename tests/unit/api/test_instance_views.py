@@ -71,6 +71,17 @@ async def test_a_scope_bounds_the_table_and_its_changes(clients, connection):
         assert list(follower.away) == away
 
 
+@pytest.mark.usefixtures("two_nodes")
+async def test_an_instance_that_migrates_out_of_a_scope_leaves_the_table(clients, connection):
+    await clients["admin"].patch("/v1/nodes/n2/labels", json={"set": {"rack": "7"}})
+    await seed(connection, "a", node_id="n2")
+    follower = Follower(await scoped(clients, "rack", labels={"rack": "7"}))
+    for node_id, seen in (("n2", ["a"]), ("n1", []), ("n2", ["a"])):
+        await connection.execute("UPDATE allocations SET node_id = $1", node_id)
+        await connection.execute("UPDATE instances SET state = 'off'")
+        assert list(await follower.read()) == seen
+
+
 async def test_a_timeline_is_of_one_instance_and_a_customers_names_no_staff(clients, connection):
     ids = (f"00000000-0000-7000-8000-{number:012}" for number in itertools.count())
     own, other = next(ids), next(ids)
