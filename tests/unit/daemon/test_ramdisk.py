@@ -125,6 +125,17 @@ def test_kexec_takes_the_first_entry_of_grub(tmp_path):
     )
 
 
+@pytest.mark.parametrize(
+    ("older", "newer"),
+    [("5.14.0-503.9.1.el9", "5.14.0-503.14.1.el9"), ("6.9.1", "6.10.0"), ("5.14.0-503.el9", "5.14.0-503.14.1.el9_5")],
+)
+def test_kexec_takes_the_loader_entry_of_the_newest_kernel(tmp_path, older, newer):
+    for version in (older, newer):
+        entry = f"linux /vmlinuz-{version}\noptions root=UUID=1\n"
+        files(tmp_path, {f"loader/entries/3fa9-{version}.x86_64.conf": entry, f"vmlinuz-{version}": ""})
+    assert find_kernel(tmp_path).kernel.name == f"vmlinuz-{newer}"
+
+
 @pytest.mark.parametrize(("options", "command_line"), [("root=UUID=1 $tuned", "root=UUID=1"), ("$kernelopts", None)])
 def test_kexec_takes_a_loader_entry_unless_only_grub_knows_its_root(tmp_path, options, command_line):
     entry = f"title Linux\nlinux /vmlinuz-5\ninitrd /initramfs-5 $tuned_initrd\noptions {options}\n"

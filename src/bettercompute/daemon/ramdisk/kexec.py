@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -73,13 +74,18 @@ async def load_kernel(context: HandlerContext, machine: Machine) -> bool:
 
 def find_kernel(folder: Path) -> KernelEntry | None:
     """Return the first entry of the boot menu in a mounted file system, if it can be used without its boot loader."""
-    # The reverse order of names tries the entries of newer kernels first.
-    for menu in (menu for pattern in _MENUS for menu in sorted(folder.glob(pattern), reverse=True)):
+    # Try the entries of newer kernels first.
+    for menu in (menu for pattern in _MENUS for menu in sorted(folder.glob(pattern), key=_version_key, reverse=True)):
         with contextlib.suppress(Unreadable):
             text = read_file(menu, shown=menu.name, limit_bytes=MAX_FILE_BYTES).decode(errors="replace")
             if "rescue" not in menu.name and (entry := _first_entry(text, folder)) is not None:
                 return entry
     return None
+
+
+def _version_key(menu: Path) -> list[tuple[int, str]]:
+    """Order paths as RPM orders versions: numbers by value, and after letters, so that 503.el9 precedes 503.14.el9."""
+    return [(int(part), "") if part.isdecimal() else (-1, part) for part in re.findall("[0-9]+|[A-Za-z]+", str(menu))]
 
 
 def _first_entry(menu: str, folder: Path) -> KernelEntry | None:
