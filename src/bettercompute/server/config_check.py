@@ -7,6 +7,7 @@ import os
 from collections.abc import Collection, Iterator
 from itertools import combinations
 from pathlib import Path
+from typing import Final
 
 from pydantic import BaseModel
 
@@ -28,6 +29,9 @@ from bettercompute.store.database import DedicatedConnection
 from bettercompute.world import World
 
 __all__ = ["check_start"]
+
+# The install script passes these paths to the machines. The server never opens them.
+_FILES_ON_MACHINES: Final = frozenset({"install.proxy_ca_file"})
 
 
 def check_start(config: ServerConfig, *, roles: Collection[ServerRole]) -> None:
@@ -131,9 +135,9 @@ def _covers(listener: str, host: str, other_host: str) -> bool:
 
 
 def _named_files(section: BaseModel, prefix: str = "") -> Iterator[tuple[str, Path]]:
-    """Yield the dotted key and the path of each setting whose name ends in `_file`."""
+    """Yield the dotted key and the path of each setting that names a file on this server."""
     for key, value in section:
         if isinstance(value, BaseModel):
             yield from _named_files(value, f"{prefix}{key}.")
-        elif value and key.endswith("_file"):
+        elif value and key.endswith("_file") and prefix + key not in _FILES_ON_MACHINES:
             yield prefix + key, Path(value)
