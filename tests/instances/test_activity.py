@@ -1,7 +1,8 @@
 """A change that restarts nothing is no boot, and an instance's activity says who did what."""
 
-from bettercompute.protocol import messages
-from bettercompute.store import instances
+from bettercompute.protocol import capabilities, messages
+from bettercompute.services.instances.activity_texts import of_request
+from bettercompute.store import instances, nodes
 from tests.event_payloads import documented_events, payloads_of  # noqa: F401 - a fixture
 from tests.instances.made_up_hosts import host_room
 from tests.instances.shop import HOUR_MS, api_context, context, folder, shop, store  # noqa: F401 - fixtures
@@ -133,3 +134,24 @@ async def test_a_backup_names_its_system_also_in_a_clone_of_a_clone_whose_origin
         source = await shop.order(name, image=f"for-{name}")
         shown = await shop.ask("GET", f"instances/{name}", who="acme")
         assert (shown["image"], shown["system_image"]) == (f"for-{name}", "demo")
+
+
+async def test_the_activity_names_an_installer_and_a_snapshot_that_the_request_did_not_name(shop):
+    async with shop.database.transaction() as transaction:
+        claims = capabilities.labels(name for name in capabilities.CAPABILITIES if name.startswith("instance."))
+        await nodes.change_labels(transaction, node_id="h1", source=nodes.SYSTEM, wanted=claims)
+    for name, system, digit in (("drivers", "", "a"), ("installer", "windows", "b")):
+        file = {"url": f"https://images.invalid/{name}.iso", "sha256": digit * 64}
+        await shop.ask("POST", "images", {"name": name, "format": "iso", "os": system, **file})
+    await shop.allow(snapshots=1)
+    await shop.order("web", image="", isos=["drivers", "installer"])
+    [snapshot] = (await shop.ask("POST", "instances/web/snapshots", {}))["snapshots"]
+    assert [text for by, _, text in await activity(shop, "acme") if by == "provider"] == [
+        "Created it from installer, on the plan small",
+        f"Took the snapshot {snapshot['name']}",
+    ]
+
+
+def test_stored_entries_without_those_names_still_read_well():
+    assert of_request("instance.snapshot", {"snapshot": None}) == "Took a snapshot"
+    assert of_request("instance.create", {"image": "", "isos": ["debian"]}) == "Created it from an ISO"

@@ -45,7 +45,8 @@ _REQUESTS: Final = {
     ("instance.rescue", "off"): "ended the rescue mode",
     ("instance.rescue", ""): "booted the rescue system {image}",
     ("instance.backup-cancel", ""): "cancelled a backup",
-    ("instance.snapshot", ""): "took the snapshot {snapshot}",
+    ("instance.snapshot", "snapshot"): "took the snapshot {snapshot}",
+    ("instance.snapshot", ""): "took a snapshot",
     ("instance.snapshot-remove", ""): "deleted the snapshot {snapshot}",
     ("instance.revert", ""): "reverted it to the snapshot {snapshot}",
     ("instance.revert-cancel", ""): "cancelled the revert",
@@ -115,6 +116,8 @@ def of_request(action: str, details: Mapping[str, Any], *, outcome: WorkflowStat
 
     `outcome` is the state of the backup, if the entry is a request for one.
     """
+    if action == "instance.create" and not details.get("image"):  # earlier releases did not record the installer
+        details = {**details, "image": "an ISO"}
     templates = (
         text for (name, detail), text in _REQUESTS.items() if name == action and (not detail or details.get(detail))
     )

@@ -243,7 +243,7 @@ async def create(
     await new.connect(transaction, node_id, join=join, publish=publish)
     await _store_secrets(asker, transaction, spec, order, user_data)
 
-    details = {"image": image, **guest_systems.details_of(options)}
+    details = {"image": system.image.name if system.image else image, **guest_systems.details_of(options)}
     details |= _details_of(spec, join=list(join), publish=list(publish), **labelled.details)
     verb = "import" if origin else "create"
     created = await editing.store(asker, transaction, spec, node_id=node_id, before=None, verb=verb, details=details)

@@ -112,6 +112,7 @@ async def change(
 
 async def snapshot(asker: Asker, transaction: Transaction, instance: Instance, *, name: str | None) -> Instance:
     """Take a snapshot of all disks. It reserves their size on the host."""
+    details: dict[str, str] = {}
 
     async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
         changes.check_usable(entry, held.state)
@@ -122,10 +123,11 @@ async def snapshot(asker: Asker, transaction: Transaction, instance: Instance, *
                 Code.HOST_OFFLINE, f"instance {entry.name} is on a host that is offline", fix, customer_fix=fix
             )
         snapshots.add(entry, held.shown_state, name=name)
+        details["snapshot"] = entry.snapshots[-1].name  # without `name`, it is known only now
         await check_host_capability(transaction, held, capabilities.INSTANCE_SNAPSHOTS, "take snapshots")
         await resize_reservation(transaction, entry, held)
 
-    return await editing.change(asker, transaction, instance, edit, verb="snapshot", details={"snapshot": name})
+    return await editing.change(asker, transaction, instance, edit, verb="snapshot", details=details)
 
 
 async def remove_snapshot(asker: Asker, transaction: Transaction, instance: Instance, *, name: str) -> Instance:
