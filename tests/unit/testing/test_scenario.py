@@ -41,6 +41,7 @@ def test_what_is_shipped_names_faults_that_exist(name: str) -> None:
         ("fleet = 3", "[fleet] is 3: it must be a table"),
         ("[[fleet]]\nnodes = 3", "it must be a table"),
         ("[fleet]\nnodes = 0", "neither nodes nor daemons"),
+        ("[work]\ngpu_fault_every_s = 5", "has no hosts"),
         ("[fleet]\nnodes = 100001", "nodes = 100001 is above 100,000"),
         ("[fleet]\ngateways = 65", "gateways = 65 is above 64"),
         ("[phases]\nfaults_s = 1e30", "faults_s = 1e+30 is above 31,536,000"),

@@ -202,6 +202,8 @@ def parse(text: str, *, name: str) -> Scenario:
         raise refuse(Reason.BAD_REQUEST, f"scenario {name} has instances: give [fleet] daemons and `signing = true`")
     if (scenario.work.booking_every_s or scenario.work.relocation_every_s) and not scenario.work.instance_every_s:
         raise refuse(Reason.BAD_REQUEST, f"scenario {name} has no hosts: give [work] instance_every_s")
+    if scenario.work.gpu_fault_every_s and not scenario.fleet.daemons:
+        raise refuse(Reason.BAD_REQUEST, f"scenario {name} has no hosts whose GPUs could fail: give [fleet] daemons")
     _check_pool(scenario)
     return scenario
 
