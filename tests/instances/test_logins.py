@@ -58,6 +58,16 @@ async def test_a_restored_system_has_the_password_of_its_backup(shop):
     assert "passwords of its backup" in login["text"]
 
 
+async def test_a_template_may_bring_keys_but_is_not_called_a_restore(shop):
+    await shop.order("first", ssh_keys=[KEY])
+    await shop.ask("POST", "instances/first/backup", {"name": "saved", "over_quota": True})
+    await shop.work()
+    await shop.ask("POST", "images/saved/publish", {"name": "golden", "owner": "acme"})
+    await shop.order("web", image="golden")
+    login = (await shop.ask("GET", "instances/web", who="acme"))["login"]
+    assert (login["console_only"], "restored" in login["text"]) == (False, False)
+
+
 async def test_only_the_rescue_system_gets_the_keys_of_a_rescue(shop):
     await add_alma(shop)
     web = await shop.order("web", ssh_keys=[KEY])

@@ -90,11 +90,11 @@ def _suggests_password(spec: InstanceSpec, *, has_keys: bool) -> bool:
 
 def _is_restored_from_backup(spec: InstanceSpec) -> bool:
     # Only a backup's name differs from that of the image or template from which its system was installed.
-    return installed_image_name(spec.image) != spec.image.name
+    return bool(spec.image.authorization_ref)  # only these are in backup storage
 
 
 def _may_accept_ssh(spec: InstanceSpec) -> bool:
-    """Return whether SSH may let somebody in. User data or a backup can have brought a key that is not known here."""
+    """Return whether SSH may let somebody in. User data, a backup or a template can have brought an unknown key."""
     has_keys = spec.ssh_authorized_keys or spec.rescue_ssh_keys
     return bool(has_keys or spec.ssh_password or spec.user_data_ref or _is_restored_from_backup(spec))
 
