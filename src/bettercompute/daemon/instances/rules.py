@@ -466,7 +466,9 @@ def _disk_sources(spec: messages.InstanceSpec) -> tuple[object, ...]:
     disk_ids = (
         [disk and disk.disk_id for disk in pool_choice.select_disks(spec).values()] if spec.HasField("pool") else []
     )
-    return spec.rebuilds, spec.image, spec.rescue_image, images, disk_ids
+    root_image = messages.InstanceImage.FromString(spec.image.SerializeToString())
+    root_image.ClearField("licences")  # staff may end a backup's licence while it is being restored
+    return spec.rebuilds, root_image, spec.rescue_image, images, disk_ids
 
 
 def disks_at_rest(situation: Situation) -> bool:
