@@ -167,6 +167,14 @@ Deno.test("the command of a create names its ISO files and what is switched off,
   );
 });
 
+Deno.test("the command of a change turns freezing on, and allows a new plan its restart", () => {
+  equal(instanceCommand("set", "a", { freeze: true }), "better-compute instances set a --freeze");
+  equal(
+    instanceCommand("set", "a", { plan: "large", restart_if_needed: true }),
+    "better-compute instances set a --plan large --restart",
+  );
+});
+
 Deno.test("a change sends only what was changed", () => {
   const volumes = [{ volume_id: "v1", size_bytes: GIB + 512 }, { volume_id: "v2", size_bytes: GIB }];
   const instance = {

@@ -189,7 +189,8 @@ export function instanceCommand(route, instance, body = {}) {
     ...RULES.flatMap((name) => repeated(option(name), body[name]?.length === 0 ? ["default"] : body[name] ?? [])),
     ...repeated("--firewall", body.firewalls?.length === 0 ? ["none"] : body.firewalls ?? []),
     ...["join", "leave", "publish", "unpublish"].flatMap((name) => repeated(option(name), body[name] ?? [])),
-    ..."dhcp" in body ? [option("dhcp", !body.dhcp)] : [],
+    ...["dhcp", "freeze"].flatMap((name) => name in body ? option(name, !body[name]) : []),
+    ...body.restart_if_needed ? ["--restart"] : [],
     ...["new_ports", "retire", "with_backups", "keep_keys", "over_quota"].flatMap((name) =>
       body[name] ? option(name) : []
     ),

@@ -161,7 +161,8 @@ export function instancesPage() {
         { key: "instances" },
         searchError(result.problem),
         troubles(text),
-        shown.length > 0 && hostCapacityPanel(shown, { text, found: highlighted, proposal: proposal(), pick }),
+        shown.length > 0 &&
+          hostCapacityPanel(shown, { text: result.searchKey, found: highlighted, proposal: proposal(), pick }),
         found.length
           ? instanceTable(found, result.searchKey)
           : panel("", {}, instances.items.size ? noMatch(text) : noInstances(canCreate)),

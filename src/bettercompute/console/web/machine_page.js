@@ -26,7 +26,7 @@ const BOOT_FIXES = {
   dhcp: "Check that it gets an address and reaches the site agent by TFTP and HTTP, and switch Secure Boot off.",
   script: "iPXE runs, but has not fetched the kernel. Its console shows the error.",
   kernel: "iPXE has not fetched the ramdisk. Check the network's speed and the machine's memory.",
-  Ramdisk: "iPXE has not fetched the secret, which only the address that fetched the script gets.",
+  ramdisk: "iPXE has not fetched the secret, which only the address that fetched the script gets.",
   secret: "Check that the ramdisk has a driver for its NIC, and reaches the gateways.",
 };
 

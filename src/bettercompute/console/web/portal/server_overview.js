@@ -54,7 +54,7 @@ const details = (server) =>
       "Extra disks": joined(...server.volumes.map((/** @type {any} */ volume) => size(volume.size_bytes))),
       GPUs: server.device_ids.length > 0 && `${server.device_ids.length} ${server.gpu_model}`,
       Booking: server.booking_id &&
-        h("a", { href: withQuery(`${base}gpus`, { booking: server.booking_id }) }, "Show its GPUs"),
+        h("a", { href: `${base}gpus/${server.booking_id}` }, "Show its GPUs"),
       Network: joined(
         server.bandwidth_bits_per_second > 0 && speed(server.bandwidth_bits_per_second),
         server.connections > 0 && counted(server.connections, "connection"),
