@@ -203,3 +203,17 @@ async def test_the_licence_of_a_removed_image_stays_with_its_backup_while_anothe
     await shop.ask("POST", "images", newer | {"licences": ["panel"]})
     assert (await shop.send("DELETE", "images/panel")).is_success
     assert await set_licences(shop) == ["panel"]
+
+
+async def test_a_cold_migration_keeps_the_image_with_its_licence(shop):
+    await shop.order("desk", image="windows", licences=["plesk"], reference="desk", shop_billed=True)
+    before = await shop.ask("GET", "instances/desk")
+    await shop.ask("POST", "instances/desk/move", {"live": False, "node_id": "h2"}, skip_store_check=True)
+    for _ in range(10):
+        await shop.obeys()
+        await shop.work()
+    after = await shop.ask("GET", "instances/desk")
+    assert (after["node_id"], after["workflow"]["state"]) == ("h2", "succeeded")
+    for field in ("system_image", "licences", "sold_licences"):
+        assert after[field] == before[field]
+    assert await set_licences(shop) == ["windows"]

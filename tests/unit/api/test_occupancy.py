@@ -1,6 +1,7 @@
 """Every act that takes a node down or changes its disks, against a guest, a booking and a tenant."""
 
 import json
+from datetime import datetime
 from typing import get_args
 
 import pytest
@@ -211,3 +212,19 @@ def test_the_line_about_a_large_fleet_is_short():
     assert summarize(fleet | {"empty": Occupancy(enabled=True)}) == (
         "2,000 instances (i0, i1, i10, ...) of o0, o1, o10 and others (on n0, n1, n10 and 997 more)"
     )
+
+
+async def test_a_rolling_root_script_leaves_approvers_time_to_sign(api, rack, bettercompute):
+    root = await token(rack, role="admin", login="root")
+
+    async def lifetime_s(*options):
+        done = await bettercompute("script", "b", "c", "--canary", "1", *options, "--detach", "--", "true", token=root)
+        assert done.exit_code == 0, done.output
+        rollout = (await rack.admin.get(f"/v1/rollouts/{done.stdout.strip()}")).json()
+        begins, ends = (datetime.fromisoformat(rollout[name]) for name in ("created_at", "not_after"))
+        return round((ends - begins).total_seconds())
+
+    assert await lifetime_s("--root") == 10
+    await found(api, ALICE, BOB)
+    assert await lifetime_s("--root") == 86_400
+    assert await lifetime_s() == 10, "an ordinary user's script needs no approval"
