@@ -374,11 +374,12 @@ async def test_public_ports_change_hosts_only_when_that_is_asked_for(shop, site,
 
 
 async def test_only_the_address_that_a_host_withholds_has_failed(shop, site):
+    await site.order("dual", "h1", network="public")
     for name, version in (("four", 4), ("six", 6)):
         await site.add(name, version=version)
-        await site.assign("web", name)
+        await site.assign("dual", name)
         await site.sign("h1")
-    [entry] = await site.entries("h1")
+    [entry] = [one for one in await site.entries("h1") if one.name == "dual"]
     four, six = sorted(
         (address_in(ip_network(one.prefix)) for one in entry.floating_addresses), key=lambda ip: ip.version
     )
@@ -393,4 +394,4 @@ async def test_only_the_address_that_a_host_withholds_has_failed(shop, site):
         await shop.turn_to(shop.now_ms + 1000)
         troubled = status(entry, messages.INSTANCE_STATE_RUNNING, made=True, reason=reason, message=message)
         await shop.signs("h1", troubled, at_ms=shop.now_ms, room=host_room(), knows_assignments=True)
-        assert [name for name in ("four", "six") if await site.address(name) == ("failed", "web")] == failed, message
+        assert [name for name in ("four", "six") if await site.address(name) == ("failed", "dual")] == failed, message

@@ -88,15 +88,14 @@ def _suggests_password(spec: InstanceSpec, *, has_keys: bool) -> bool:
     return ssh_accepts_password or has_stored_password
 
 
-def _is_restored_from_backup(spec: InstanceSpec) -> bool:
-    # Only a backup's name differs from that of the image or template from which its system was installed.
+def _is_from_backup_or_template(spec: InstanceSpec) -> bool:
     return bool(spec.image.authorization_ref)  # only these are in backup storage
 
 
 def _may_accept_ssh(spec: InstanceSpec) -> bool:
     """Return whether SSH may let somebody in. User data, a backup or a template can have brought an unknown key."""
     has_keys = spec.ssh_authorized_keys or spec.rescue_ssh_keys
-    return bool(has_keys or spec.ssh_password or spec.user_data_ref or _is_restored_from_backup(spec))
+    return bool(has_keys or spec.ssh_password or spec.user_data_ref or _is_from_backup_or_template(spec))
 
 
 def _login_hints(spec: InstanceSpec, *, has_keys: bool, key_user: str) -> Iterator[str]:
@@ -107,7 +106,7 @@ def _login_hints(spec: InstanceSpec, *, has_keys: bool, key_user: str) -> Iterat
         yield "Log in with root's password, by SSH or on the console."
     elif spec.password_ref:
         yield "Root's password works only on the console."
-    elif _is_restored_from_backup(spec):
+    elif is_restored(spec.image):
         yield "This system was restored, and has the SSH keys and passwords of its backup."
     elif not has_keys:
         # After a rescue, the spec looks like a reinstall without a password, but the disk still has its old password.
