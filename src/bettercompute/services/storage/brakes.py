@@ -53,7 +53,7 @@ async def list_blocked_failovers(queries: Queries) -> list[BlockedFailover]:
     hosts_with_fence = {node_id for node_id, _ in stages}
     for node_id in sorted(hosts_with_fence.union(await fences.list_unreachable_pool_hosts(queries))):
         fencing = await fences.find_running_workflow(queries, node_id)
-        for vm in filter(failover.should_run, await failover.list_pooled_vms(queries, node_id)):
+        for vm in await failover.select_vms_to_run(queries, await failover.list_pooled_vms(queries, node_id)):
             if (pool := pool_by_name.get(vm.entry.pool.name)) is None:
                 continue
             stage = stages.get((node_id, pool.name))
@@ -71,6 +71,21 @@ async def list_blocked_failovers(queries: Queries) -> list[BlockedFailover]:
         for blocked in waiting.values()
         if blocked.brake is not RestartBlocker.POOL_UNREACHABLE or blocked.node_id in unreachable_hosts
     ]
+
+
+async def hosts_needed_for_failover(queries: Queries) -> dict[str, str]:
+    """Return the hosts of each pool in which a VM's failover waits for capacity, with a sentence that says so."""
+    short_pools: set[str] = set()
+    for fencing in await instance_workflows.running_of_type(queries, fences.TYPE):
+        data = FenceData.of(fencing.data)
+        waiting_ids = [vm_id for vm_id in data.waiting if data.brakes.get(vm_id) == RestartBlocker.NO_CAPACITY]
+        vms = await instances.get_many(queries, waiting_ids) if waiting_ids else []
+        short_pools |= {vm.entry.pool.name for vm in vms if failover.should_run(vm)}
+    return {
+        host.node_id: f"a VM of pool {pool} waits for capacity to fail over"
+        for pool in sorted(short_pools)
+        for host in await pools.hosts(queries, pool=pool)
+    }
 
 
 async def _failing_restarts(queries: Queries) -> dict[str, BlockedFailover]:
