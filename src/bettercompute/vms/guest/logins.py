@@ -14,7 +14,7 @@ from typing import Final
 
 from bettercompute.protocol.messages import InstanceSpec
 from bettercompute.vms import entries
-from bettercompute.vms.backups.backup_store import installed_image_name
+from bettercompute.vms.backups.backup_store import installed_image_name, is_restored
 from bettercompute.vms.guest import kept_devices, passwords
 from bettercompute.vms.guest.guest_options import boots_windows
 from bettercompute.vms.network import blocks, floating
