@@ -596,6 +596,152 @@ def test_a_vm_without_a_known_address_is_not_shut_down_unasked(old):
         old.check_switched(vmid)
 
 
+def ip_filter(*entries):
+    """Return what `pvesh` answers for a firewall that only prevents spoofing."""
+    return {
+        "firewall/options": {"enable": 1, "policy_in": "ACCEPT"},
+        "firewall/ipset": [{"name": "ipfilter-net0"}],
+        "firewall/ipset/ipfilter-net0": [{"cidr": entry} for entry in entries],
+    }
+
+
+def set_config(old, vmid, **settings):
+    old.change(vmid, config=old.vm(vmid)["config"] | settings)
+
+
+@long
+def test_a_known_ipv6_address_does_not_stand_for_an_unknown_ipv4_address(old):
+    leased = old.add({"ipconfig0": "ip=dhcp,ip6=2001:db8::99/64"})
+    filtered = old.add({"ipconfig0": ""}, answers=ip_filter("203.0.113.64/29", "2001:db8::98"))
+    off = old.add({"ipconfig0": "ip=dhcp,ip6=2001:db8::97/64"}, running=False)
+    for vmid, *options in ((leased,), (leased, "--dhcp"), (filtered,), (off,)):
+        assert "no IPv4 address of it is known" in old.refusal(vmid, "--finish", *options)
+    assert "--finish would be refused" in old.do(filtered).stderr
+    # The first copy has fixed the addresses, so the instance would get no new one.
+    assert "delete that instance" in old.refusal(filtered, "--finish", "--drop", "addresses")
+    assert old.changes() == []
+    old.do(leased, "--finish", "--drop", "addresses")
+    assert (old.instance(leased)["dhcp"], "." in old.instance(leased)["addresses"][0]) == (True, True)
+
+
+@long
+def test_a_vm_that_has_only_ipv6_is_imported_with_its_address(old):
+    vmid = old.add({"ipconfig0": "ip6=2001:db8::96/64"})
+    old.do(vmid, "--address", "2001:db8::96")
+    old.do(vmid, "--finish")
+    assert old.instance(vmid)["addresses"] == ["2001:db8::96"]
+
+
+@long
+def test_an_unknown_address_stays_unknown_on_another_node(old, tmp_path, monkeypatch):
+    unknown, named = old.add({"ipconfig0": ""}), old.add({"ipconfig0": ""})
+    old.do(unknown)
+    old.do(named, "--address", f"203.0.113.{named}")
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "other"))
+    assert "its IP address is not known" in old.refusal(unknown, "--finish")
+    old.do(unknown)  # this node has a record from now on
+    assert "its IP address is not known" in old.refusal(unknown, "--finish")
+    assert old.changes() == []
+    old.do(unknown, "--finish", "--drop", "addresses")
+    old.do(named)
+    old.do(named, "--address", f"203.0.113.{named}")
+    old.do(named, "--finish")
+    old.check_switched(named)
+
+
+@long
+def test_a_list_says_that_it_cannot_return_a_vm_of_another_user(old, tmp_path, monkeypatch):
+    vmid = old.add()
+    old.do(vmid, "--finish")
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "other"))
+    assert "on the host that ran --finish" in old.do(*list_of(tmp_path, vmid), "--back").stderr
+    old.do(vmid, "--finish")  # this user takes the import over
+    old.stack.run("instances", "delete", f"web-{vmid}", "--wait", "5m")
+    old.do(vmid, "--back")
+    assert old.vm(vmid)["status"] == "running"
+
+
+@long
+def test_only_the_addresses_that_no_network_has_are_dropped(old):
+    outside, kept = old.add({"ipconfig0": "ip=198.51.100.7/24,ip6=2001:db8::95/64"}), old.add()
+    set_config(old, kept, ipconfig0=f"ip=203.0.113.{kept}/24,ip6=2001:db8:ffff::7/64")
+    assert "is in no network" in old.refusal(outside)
+    assert "is in no network" in old.refusal(outside, "--drop", "addresses", "--address", "198.51.100.7")
+    assert "198.51.100.7" in old.do(outside, "--drop", "addresses").stderr
+    for vmid in (outside, kept):
+        old.do(vmid, "--finish", "--drop", "addresses")
+        old.check_switched(vmid)
+    assert "." in old.instance(outside)["addresses"][0]
+    assert old.instance(kept)["addresses"] == [f"203.0.113.{kept}"]
+
+
+@long
+def test_a_known_address_is_not_called_unknown(old):
+    named, filtered = old.add({"ipconfig0": ""}), old.add({"ipconfig0": ""}, answers=ip_filter("203.0.113.9"))
+    old.do(named, "--address", f"203.0.113.{named}")
+    for vmid in (named, filtered):
+        assert "is not known" not in old.do(vmid, "--finish").stderr
+    assert "is not known, so it gets" in old.do(old.add({"ipconfig0": "ip=dhcp"})).stderr
+
+
+@long
+@pytest.mark.parametrize("onboot", ["1", "0"])
+def test_a_vm_that_is_suspended_after_its_rollback_stays_off(old, onboot):
+    vmid = old.add({"onboot": onboot})
+    old.do(vmid, "--finish", "--no-keep-stopped")
+    old.do(vmid, "--back")
+    old.run(f"qm shutdown {vmid}")
+    set_config(old, vmid, onboot="0", lock="backup")
+    changes = old.changes()
+    assert "already rolled back" in old.do(vmid, "--back").stderr
+    assert old.changes() == changes
+    old.run(f"qm unlock {vmid}")
+    old.do(vmid, "--finish", "--again")
+    assert old.instance(vmid)["state"] == "stopped"
+    old.do(vmid, "--back")
+    assert (old.vm(vmid)["status"], old.vm(vmid)["config"]["onboot"]) == ("stopped", "0")
+
+
+@long
+def test_a_rollback_of_an_older_release_is_not_repeated_either(old):
+    vmid = old.add()
+    old.do(vmid, "--finish")
+    instance = old.instance(vmid)
+    old.do(vmid, "--back")
+    stored = {"instance_id": instance["instance_id"], "had_autostart": True, "is_locked": False, "was_switched": True}
+    records.read(instance["imported"]["source_uuid"]).path.write_text(json.dumps(stored))
+    old.run(f"qm shutdown {vmid}")
+    set_config(old, vmid, onboot="0")
+    old.do(vmid, "--back")
+    old.do(vmid, "--finish", "--again")
+    assert old.instance(vmid)["state"] == "stopped"
+
+
+@long
+def test_a_rollback_leaves_the_lock_of_a_vm_that_the_import_has_not_locked(old):
+    vmid = old.add(guest="deaf")
+    old.refusal(vmid, "--finish", "--timeout", "1s")
+    old.change(vmid, status="stopped")
+    set_config(old, vmid, lock="backup")
+    old.do(vmid, "--back", check=False)
+    assert old.vm(vmid)["config"].get("lock") == "backup"
+
+
+@long
+def test_keep_stopped_holds_until_it_is_changed_or_the_instance_is_deleted(old):
+    kept, changed, deleted = (old.add(running=False) for _ in range(3))
+    for vmid in (kept, changed, deleted):
+        old.do(vmid, "--keep-stopped")
+    old.do(changed, "--no-keep-stopped")
+    old.stack.run("instances", "delete", f"web-{deleted}", "--wait", "5m")
+    old.do(suspended := old.add({"onboot": "0"}, running=False), "--no-keep-stopped")
+    for vmid in (kept, changed, suspended):
+        assert "keep-stopped" not in old.do(vmid, "--finish").stderr
+    assert "starts the instance all the same" in old.do(deleted, "--finish").stderr
+    states = [old.instance(vmid)["state"] for vmid in (kept, changed, deleted, suspended)]
+    assert states == ["stopped", "running", "running", "running"]
+
+
 @long
 def test_a_suspended_vm_arrives_stopped_and_one_that_was_shut_down_to_move_starts(old):
     suspended, by_hand = old.add({"onboot": "0"}, running=False), old.add({"onboot": "0"})

@@ -26,10 +26,11 @@ VERSION_4 = VERSION_3 | {"source": "proxmox:101"}
 VERSION_5 = VERSION_4 | {"reusable_name": "proxmox:101", "switch_began_at_ms": 1, "shutdown_timed_out": True}
 VERSION_6 = VERSION_5 | {"kept_addresses": ["203.0.113.7"]}
 VERSION_7 = VERSION_6 | {"disk_fingerprints": {"": "ab" * 32, "vol-1a2b3c4d": "cd" * 32}}
-VERSIONS = [VERSION_1, VERSION_2, VERSION_3, VERSION_4, VERSION_5, VERSION_6, VERSION_7]
+VERSION_8 = VERSION_7 | {"has_named_addresses": True, "keep_stopped": True}
+VERSIONS = [VERSION_1, VERSION_2, VERSION_3, VERSION_4, VERSION_5, VERSION_6, VERSION_7, VERSION_8]
 
 
-@pytest.mark.parametrize("stored", VERSIONS, ids=list("1234567"))
+@pytest.mark.parametrize("stored", VERSIONS, ids=list("12345678"))
 def test_a_record_of_each_version_keeps_its_facts_and_gains_none(stored, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     path = tmp_path / "better-compute/imports/web.json"

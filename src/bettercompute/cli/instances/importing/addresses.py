@@ -14,6 +14,7 @@ from ipaddress import IPv4Interface, IPv6Interface, ip_interface
 from typing import Final
 
 from bettercompute.cli.instances.importing.source import SourceVm, join_printable
+from bettercompute.vms.network.addresses import parse_span
 
 __all__: list[str] = []
 
@@ -28,6 +29,31 @@ _DYNAMIC_ADDRESS_WARNINGS: Final = {
 def default_kept_addresses(vm: SourceVm) -> list[str]:
     """Return the addresses that the VM keeps by default."""
     return list(dict.fromkeys([*vm.addresses, *single_addresses(vm.allowed_addresses)]))
+
+
+def keepable_addresses(vm: SourceVm, ranges: Sequence[str]) -> list[str]:
+    """Return the addresses that the VM keeps with `--drop addresses`, which are those in the networks' `ranges`.
+
+    The option only allows a loss, so it renumbers no other VM of a list. An instance gets new addresses only if it
+    keeps none, so a VM that uses IPv4 and cannot keep that address gives up its IPv6 addresses too.
+    """
+    kept = [address for address in default_kept_addresses(vm) if is_in_ranges(address, ranges)]
+    uses_ipv4 = vm.uses_dhcp or has_ipv4([*vm.addresses, *vm.allowed_addresses])
+    return [] if uses_ipv4 and not has_ipv4(kept) else kept
+
+
+def has_ipv4(texts: Iterable[str]) -> bool:
+    """Return whether an IPv4 address or prefix is among these."""
+    return any(address.version == 4 for address in _usable(texts))
+
+
+def is_in_ranges(text: str, ranges: Iterable[str]) -> bool:
+    """Return whether an address is in one of these ranges, which are in the API's form."""
+    address = _parse(text)
+    return address is not None and any(
+        span.version == address.version and int(span.first) <= int(address.ip) <= int(span.last)
+        for span in map(parse_span, ranges)
+    )
 
 
 def single_addresses(ip_filter: Sequence[str]) -> list[str]:

@@ -123,7 +123,7 @@ class Archive:
     def lock(self) -> None:
         """Do nothing."""
 
-    def way_back(self, *, autostart: bool, start: bool = True) -> list[str]:  # noqa: ARG002 - as in `Source`
+    def way_back(self, *, autostart: bool, start: bool = True, unlock: bool = True) -> list[str]:  # noqa: ARG002 - as in `Source`
         """Return no rollback commands, because the original VM is not known."""
         return []
 

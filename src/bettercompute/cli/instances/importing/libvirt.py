@@ -131,7 +131,7 @@ class Libvirt:
     def lock(self) -> None:
         """Do nothing, because libvirt cannot forbid a start."""
 
-    def way_back(self, *, autostart: bool, start: bool = True) -> list[str]:
+    def way_back(self, *, autostart: bool, start: bool = True, unlock: bool = True) -> list[str]:  # noqa: ARG002 - libvirt has no lock
         """Return the rollback commands, which put the domain into service again."""
         name = shlex.quote(self.name)
         commands = []

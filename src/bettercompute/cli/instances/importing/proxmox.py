@@ -122,9 +122,9 @@ class Proxmox:
         if self._config().get("lock") != _LOCK:
             output_of("qm", "set", self.vmid, "--lock", _LOCK)
 
-    def way_back(self, *, autostart: bool, start: bool = True) -> list[str]:
+    def way_back(self, *, autostart: bool, start: bool = True, unlock: bool = True) -> list[str]:
         """Return the rollback commands, which put the VM into service again."""
-        commands = [f"qm unlock {self.vmid}"]
+        commands = [f"qm unlock {self.vmid}"] if unlock else []
         if autostart:
             commands.append(f"qm set {self.vmid} --onboot 1")
         if start:

@@ -57,8 +57,8 @@ class ImportRecord:
 
     A VM with autostart off is otherwise taken to be suspended, and its instance is left stopped.
     """
-    has_new_addresses: bool = False
-    """The instance was reserved without any IP address of the source."""
+    has_new_addresses: bool | None = False
+    """The instance was reserved without any IP address of the source. None: unknown, as the import began elsewhere."""
     unused_addresses: list[str] = field(default_factory=list)
     """The IP addresses at which the source did not answer before its shutdown, although it answered at others."""
     reusable_name: str = ""
@@ -70,6 +70,18 @@ class ImportRecord:
     """The instance's IP addresses at the switch, if they came from the source. The source's disks still have them."""
     disk_fingerprints: dict[str, str] = field(default_factory=dict)
     """A fingerprint of each source disk after its shutdown, by the volume id of its copy: see `only_copies`."""
+    has_named_addresses: bool = False
+    """An earlier run has named the instance's IP addresses with `--address`."""
+    keep_stopped: bool | None = None
+    """The latest `--keep-stopped` or `--no-keep-stopped` for this instance. None: neither was given."""
+
+    def is_for(self, instance_id: str, source: Source) -> bool:
+        """Return whether it describes the import of this source into this instance."""
+        return self.instance_id == instance_id and not self.is_of_another(source)
+
+    def is_rolled_back(self) -> bool:
+        """Return whether a switch was made, and nothing of it is left to undo on the source."""
+        return self.was_switched and not (self.is_locked or self.is_switching or self.shutdown_timed_out)
 
     def is_of_another(self, source: Source) -> bool:
         """Return whether it is known to describe another VM that has the source's UUID."""

@@ -10,7 +10,7 @@ import asyncio
 import base64
 import contextlib
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
@@ -64,6 +64,8 @@ class Review:
     """The IP addresses that the VM keeps. Empty: none is known."""
     disk_users: list[DiskUser] = field(default_factory=list)
     """The other guests that use its disks."""
+    network_ranges: Sequence[str] | None = None
+    """The ranges of all networks, if `--drop addresses` lets the VM lose the addresses outside them."""
 
     def examine(self) -> dict[str, Any] | None:
         """Note all findings, and return the request that reserves the instance. None: the boot disk is unreadable."""
@@ -129,11 +131,16 @@ class Review:
             self.refusals += obstacles
         else:
             self.warnings += [f"--finish would be refused, because {obstacle}" for obstacle in obstacles]
+        keep_stopped = self.keep_stopped_option(record)
         if self.stays_stopped(record):
-            if not self.choices.keep_stopped:
+            if not keep_stopped:
                 self.warnings.append("it is off and so is its autostart, so it arrives stopped: see --no-keep-stopped")
-        elif self.choices.keep_stopped is None and record.shutdown_at_ms is None and self.source.is_off():
+        elif keep_stopped is None and record.shutdown_at_ms is None and self.source.is_off():
             self.warnings.append("it is off, and --finish starts the instance all the same: see --keep-stopped")
+
+    def keep_stopped_option(self, record: ImportRecord) -> bool | None:
+        """Return `--keep-stopped` as it is given now, or else as an earlier run was given it."""
+        return record.keep_stopped if self.choices.keep_stopped is None else self.choices.keep_stopped
 
     def stays_stopped(self, record: ImportRecord) -> bool:
         """Return whether the instance is left stopped after the cutover.
@@ -144,15 +151,17 @@ class Review:
             return False
         # An explicit option decides, except in one case: the import's shutdown timed out, and the guest has shut down
         # since. That VM was in service, so `--keep-stopped` does not apply to it.
-        is_option_ignored = self.choices.keep_stopped and record.shutdown_timed_out
-        if self.choices.keep_stopped is not None and not is_option_ignored:
-            return self.choices.keep_stopped
+        keep_stopped = self.keep_stopped_option(record)
+        is_option_ignored = keep_stopped and record.shutdown_timed_out
+        if keep_stopped is not None and not is_option_ignored:
+            return keep_stopped
         # An interrupted cutover keeps its earlier decision.
         if record.is_switching:
             return record.stays_stopped
         # By default a suspended VM stays stopped. The sign of a suspension is that autostart is explicitly off
         # (`is_held_off`), unless the import itself turned it off, or the VM was seen running with that setting.
-        was_in_service = record.had_autostart or record.ran_without_autostart
+        # Neither says anything about the time since a rollback.
+        was_in_service = (record.had_autostart or record.ran_without_autostart) and not record.is_rolled_back()
         return self.vm.is_held_off and not was_in_service
 
     @contextlib.contextmanager
@@ -286,7 +295,12 @@ class Review:
     def _choose_addresses(self, seed: Mapping[str, bytes]) -> None:
         """Set `addresses`, and compare them with those that the cloud-init drive and the guest agent report."""
         vm, choices = self.vm, self.choices
-        self.addresses = list(choices.address) or addresses.default_kept_addresses(vm)
+        if choices.address:
+            self.addresses = list(choices.address)
+        elif self.network_ranges is None:
+            self.addresses = addresses.default_kept_addresses(vm)
+        else:
+            self.addresses = addresses.keepable_addresses(vm, self.network_ranges)
         if (on_drive := seed_addresses.find_static_addresses(seed, vm.hardware.mac_address)) is None:
             self.warnings.append("the IP addresses on its cloud-init drive could not be read: compare them yourself")
         in_guest = {"its cloud-init drive": on_drive or []}

@@ -227,7 +227,7 @@ class Source(Protocol):
     def lock(self) -> None:
         """Make the platform refuse to start it, if the platform can. This may be repeated."""
 
-    def way_back(self, *, autostart: bool, start: bool = True) -> list[str]:
+    def way_back(self, *, autostart: bool, start: bool = True, unlock: bool = True) -> list[str]:
         """Return the rollback commands, which put the VM into service again. Empty: they are not known."""
 
 

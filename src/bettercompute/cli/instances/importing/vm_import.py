@@ -36,13 +36,14 @@ from bettercompute.cli.instances.importing import (
     records,
     shared_disks,
     twins,
+    unknown_addresses,
     way_back,
 )
 from bettercompute.cli.instances.importing.choices import ImportOptions, parse_source
 from bettercompute.cli.instances.importing.outcomes import Outcome, Progress
 from bettercompute.cli.instances.importing.records import ImportRecord
 from bettercompute.cli.instances.importing.review import Review
-from bettercompute.cli.instances.importing.source import Feature, refuse_source
+from bettercompute.cli.instances.importing.source import Feature, Source, refuse_source
 from bettercompute.cli.waiting import deadline, poll_until, retry
 from bettercompute.errors import Refused, Unavailable
 from bettercompute.protocol.statuses import Code, Status, conflict
@@ -172,10 +173,6 @@ class VmImport:
             if _is_complete(instance) and (is_recorded or not review.source.is_off()):
                 return
             _bind_record(record, review, instance)
-            # `existed`: an earlier request has already reserved this instance.
-            if not instance["existed"]:
-                record.has_new_addresses = not review.addresses
-                record.save()
 
     def _check_rollback(self) -> None:
         """Decide whether `--back` applies to this VM: set the result to `ready` or `unchanged`, or refuse."""
@@ -186,16 +183,23 @@ class VmImport:
         instance = None
         if is_left_down or (record.instance_id and not self._is_in_list):
             instance = self._fetch_own_instance(record)
-        if not (self._is_in_list or is_left_down or record.was_switched):
-            fix = "run this as the user and on the host that ran --finish"
-            if record.instance_id:
-                fix = f"to give up its copy, run `better-compute instances delete {record.instance_id}`, or else {fix}"
-            raise refuse_source("no switch of it is recorded", fix)
+        if not (is_left_down or record.was_switched):
+            self._report_missing_switch(source, record)
         # In a list, roll back only the VMs whose switch is unfinished. A VM that was switched successfully has
         # written data since, which a rollback would lose.
         self.outcome.result = "unchanged" if self._is_in_list and not is_left_down else "ready"
         if instance is not None:
             self._leave_alone_if_in_service(record, instance)
+
+    def _report_missing_switch(self, source: Source, record: ImportRecord) -> None:
+        """Refuse a single VM. A list may have VMs that still wait for their switch, so warn of those that are off."""
+        problem, fix = "no switch of it is recorded", "run this as the user and on the host that ran --finish"
+        if not self._is_in_list:
+            if record.instance_id:
+                fix = f"to give up its copy, run `better-compute instances delete {record.instance_id}`, or else {fix}"
+            raise refuse_source(problem, fix)
+        if source.is_off():
+            self.outcome.warn(f"it is off, and {problem}: if it was switched over, {fix}")
 
     def _leave_alone_if_in_service(self, record: ImportRecord, instance: Instance) -> bool:
         """Keep a list from rolling back a VM that may have been in service. Return whether it is left alone."""
@@ -229,6 +233,11 @@ class VmImport:
                 return
             vm = source.describe(self._choices.disk_choice)
             way_back.check_no_successor(self._client, vm, record, instance)
+            if instance["state"] == "deleted" and record.is_rolled_back():
+                # Its lock, autostart and power state have been the operator's again since then.
+                self.outcome.result = "unchanged"
+                self.outcome.note("it was already rolled back, so nothing is changed")
+                return
             has_disks = instance["state"] not in {"deleting", "deleted"}
             if has_disks:
                 review = Review(source, vm, self._choices, record.backing_files)
@@ -254,6 +263,8 @@ class VmImport:
         record = records.read(self._uuid)
         self.is_down = (record.is_switching or record.shutdown_timed_out) and source.is_off()
         review = Review(source, vm, choices, record.backing_files, copy_bytes=self._copy_bytes)
+        if Feature.ADDRESSES in choices.drop:
+            review.network_ranges = [text for found in self._client.pages("/v1/networks") for text in found["ranges"]]
         request = review.examine()
         review.examine_sharing(shared_disks.claim_in_list(vm.hardware.disks, taken, line=f"line {self.outcome.line}"))
         if not record.instance_id:
@@ -274,7 +285,7 @@ class VmImport:
                     self.refuse(refusal)
         if instance is None or self.outcome.errors:
             raise _AlreadyReported
-        self._warn_of_differences(review, instance)
+        self._warn_of_differences(review, instance, record)
         self.outcome.instance = instance
         self.outcome.disk_bytes, self.outcome.has_cloud_init_drive = review.disk_bytes, review.has_seed
         self.outcome.hardware_changes = review.hardware_changes()
@@ -326,22 +337,14 @@ class VmImport:
                 "it was switched over before, and that instance was deleted, so it is left alone: take it out of any "
                 "list, or import it by itself with --again"
             )
-        # No address is needed if an earlier run has reserved the instance with the source's addresses.
-        if self._needs_address(review) and (record.has_new_addresses or not preview["existed"]):
-            problem = "its IP address is not known: give --address, or --drop addresses if it may get a new one"
+        if problem := unknown_addresses.finish_obstacle(review, record, preview):
             if self._settings.finish:
                 review.refusals.append(problem)
             else:
                 review.warnings.append(f"--finish would be refused, because {problem}")
         return preview if self._settings.dry_run or review.refusals else post(dry_run=False)
 
-    def _needs_address(self, review: Review) -> bool:
-        """Return whether a running guest would lose its IP address, because no option or configuration states it."""
-        choices = self._choices
-        accepts_new_address = Feature.ADDRESSES in choices.drop or choices.dhcp or review.vm.uses_dhcp
-        return not (review.addresses or accepts_new_address or review.source.is_off())
-
-    def _warn_of_differences(self, review: Review, instance: Instance) -> None:
+    def _warn_of_differences(self, review: Review, instance: Instance, record: ImportRecord) -> None:
         """Warn where the instance falls short of the source."""
         vm, warn = review.vm, self.outcome.warn
         if _is_complete(instance):
@@ -358,7 +361,7 @@ class VmImport:
         if instance["vcpus"] < vm.vcpus or instance["memory_bytes"] < vm.memory_bytes:
             had = f"{output.pluralize(vm.vcpus, 'vCPU')} and {format_size(vm.memory_bytes)} of memory"
             warn(f"it has {had}, and the instance gets {instance['vcpus']} and {format_size(instance['memory_bytes'])}")
-        if not (self._choices.address or vm.addresses):
+        if not unknown_addresses.is_address_known(review, record, instance):
             gets = " and ".join(instance["addresses"])
             warn(f"its IP address is not known, so it gets {gets}: unless the guest uses DHCP, give --address")
         # Hosts answer for any IPv4 gateway and for fe80::1. Any other IPv6 gateway must be configured in the network.
@@ -553,8 +556,9 @@ class VmImport:
             problem = f"it is running, although it was imported as {name}, which is {instance['state']}"
             raise conflict(Code.WRONG_STATE, problem, "shut one of them down; to import it again, delete the instance")
         # If no switch is recorded, the guest may never have answered, so treat the switch as unfinished.
+        # The command that made it has locked the source.
         if not record.was_switched:
-            record.is_switching = True
+            record.is_switching = record.is_locked = True
         self._record_rollback_commands(review, instance, record)
         [instance] = wait_for_each(self._client, [dict(instance)], wait_ms=self._settings.wait_ms)
         self.outcome.instance = instance
@@ -605,9 +609,9 @@ def _bind_record(record: ImportRecord, review: Review, instance: Instance) -> No
     source = review.source
     record.assign_to(source)
     is_new_instance = record.instance_id != instance["instance_id"]
-    if is_new_instance and not source.is_off():
-        # The source is running, so any earlier import was rolled back. Forget that it had turned the autostart off.
-        record.had_autostart = False
+    if is_new_instance and (record.is_rolled_back() or not source.is_off()):
+        # Any earlier import was rolled back, by hand if the source just runs. Forget what it knew of the autostart.
+        record.had_autostart = record.ran_without_autostart = False
     if not source.is_off():
         # If it runs although its autostart is explicitly off (`is_held_off`), that setting is no sign of a suspension.
         record.ran_without_autostart = review.vm.is_held_off
@@ -615,6 +619,9 @@ def _bind_record(record: ImportRecord, review: Review, instance: Instance) -> No
     if is_new_instance:
         record.is_switching = record.was_switched = False
         record.switch_began_at_ms, record.kept_addresses, record.disk_fingerprints = None, [], {}
+        record.keep_stopped = None
+    record.keep_stopped = review.keep_stopped_option(record)
+    unknown_addresses.record_origin(record, review, instance, is_new_instance=is_new_instance)
     record.instance_id = instance["instance_id"]
     for drive in review.vm.hardware.disks:
         record.backing_files |= drive.other_files

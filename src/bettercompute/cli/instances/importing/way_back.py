@@ -7,18 +7,16 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Mapping
-from ipaddress import ip_address
 from typing import Any, Final
 
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.instances.changes import wait_for_each
-from bettercompute.cli.instances.importing import answers
+from bettercompute.cli.instances.importing import addresses, answers
 from bettercompute.cli.instances.importing.programs import output_of
 from bettercompute.cli.instances.importing.records import ImportRecord
 from bettercompute.cli.instances.importing.source import Source, SourceVm, refuse_source
 from bettercompute.errors import Refused, Unavailable
 from bettercompute.system import system_world
-from bettercompute.vms.network.addresses import parse_span
 
 __all__: list[str] = []
 
@@ -106,7 +104,7 @@ def roll_back_import(client: ApiClient, source: Source, record: ImportRecord, *,
     # `was_switched` with a deleted instance marks a rollback, after which another import needs `--again`.
     record.was_switched = True
     record.is_switching = record.is_locked = record.shutdown_timed_out = False
-    record.shutdown_at_ms = record.switch_began_at_ms = None
+    record.shutdown_at_ms = record.switch_began_at_ms = record.keep_stopped = None
     record.save()
 
 
@@ -136,12 +134,8 @@ def unreserved_address_warnings(client: ApiClient, record: ImportRecord, instanc
         network = client.get(path_of("networks", instance["network"]))
     except Refused, Unavailable:
         return  # the rollback has succeeded all the same
-    spans = [parse_span(text) for text in network["reserved"]]
-    for address in map(ip_address, kept):
-        is_reserved = any(
-            span.version == address.version and int(span.first) <= int(address) <= int(span.last) for span in spans
-        )
-        if not is_reserved:
+    for address in kept:
+        if not addresses.is_in_ranges(address, network["reserved"]):
             yield (
                 f"its IP address {address} is not reserved, so a new instance may get it: "
                 f"run `better-compute networks set {network['name']} --reserve {address}`"
@@ -149,4 +143,6 @@ def unreserved_address_warnings(client: ApiClient, record: ImportRecord, instanc
 
 
 def _source_commands(source: Source, record: ImportRecord) -> list[str]:
-    return source.way_back(autostart=record.had_autostart, start=source.is_off() and not record.stays_stopped)
+    start = source.is_off() and not record.stays_stopped
+    # A guest that shut down after the timeout was never locked by the import, so a lock is that of another task.
+    return source.way_back(autostart=record.had_autostart, start=start, unlock=record.is_locked or record.was_switched)
