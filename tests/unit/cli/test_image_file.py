@@ -13,7 +13,7 @@ import zlib
 
 import pytest
 
-from bettercompute.cli.instances import image_file
+from bettercompute.cli.instances import image_download, image_file
 from bettercompute.cli.instances.checksum_files import Checksum
 from bettercompute.cli.instances.image_download import published_checksum
 from bettercompute.cli.instances.image_file import (
@@ -71,7 +71,7 @@ def test_a_file_is_hashed_behind_five_redirects_but_not_behind_six(server):
         (b"VMA\0" + bytes(600), Refused, "a Proxmox backup .* `vma extract`"),
         ((404, {}, b""), Refused, r"/file\?\.\.\. answers with HTTP 404"),
         ((503, {}, b""), Unavailable, "HTTP 503"),
-        ((302, {"location": "file:///nothing"}, b""), Refused, "hosts do not follow"),
+        ((302, {"location": "file:///nothing"}, b""), Refused, "unusable URL, which must be https"),
         ((200, {"content-length": 9_999}, qcow2()), Unavailable, "broke off after 2,048 of 9,999"),
         # The refusal comes before the rest of the file.
         ((200, {"content-length": 1 << 35}, qcow2(backing_at=200).ljust(HEADER_BYTES)), Refused, "backing file"),
@@ -168,6 +168,41 @@ def unpacked(server, content, *checksums):
     server.files["/image"] = content
     with fetch_image(f"{server.url}/image", ExpectedProperties(checksums=checksums)) as (found, file):
         return found, os.pread(file.fileno(), 1 << 24, 0)
+
+
+@pytest.mark.parametrize(
+    ("location", "requested", "cause"),
+    [
+        ("/real?sig=made-up; name=a.raw", "/real?sig=made-up;%20name=a.raw", "has a space"),
+        ("/a b%2F\xc3\xa4?sig=made-up", "/a%20b%2F%C3%A4?sig=made-up", "not ASCII"),
+        ("/real?sig=made-up" + "a" * 2_300, "/real?sig=made-up" + "a" * 2_300, "the limit is 2,048"),
+    ],
+    ids=["space", "not ASCII", "long"],
+)
+def test_a_redirect_that_hosts_refuse_is_followed_for_a_copy_and_a_checksum_file(server, location, requested, cause):
+    redirect, server.files[requested] = (302, {"location": location}, b""), raw()
+    assert unpacked(server, redirect)[1] == raw()
+    with pytest.raises(Refused, match=f"hosts do not follow.*{cause}.*--copy") as raised:
+        fetch(f"{server.url}/image")
+    assert "made-up" not in raised.value.message
+    server.files[requested] = f"{'ab' * 32}  a.raw\n".encode()
+    assert image_download.published_checksum(f"{server.url}/image", image="a.raw").hex == "ab" * 32
+
+
+@pytest.mark.parametrize("location", ["file:///nothing", "http://user:made-up@images.invalid/a", "http://a b/", "//[a"])
+def test_a_copy_follows_only_a_redirect_to_a_web_server(server, location):
+    with pytest.raises(Refused, match="redirects to an unusable URL") as raised:
+        unpacked(server, (302, {"location": location}, b""))
+    assert "made-up" not in raised.value.message
+
+
+@each_packer
+def test_the_hash_of_the_unpacked_image_is_named_as_a_cause(server, pack):
+    with pytest.raises(Refused, match="hash of the unpacked image"):
+        unpacked(server, pack(raw()), sha256_of(raw()))
+    with pytest.raises(Refused) as raised:
+        unpacked(server, raw(), sha256_of(b""))
+    assert "unpacked" not in raised.value.message
 
 
 @each_packer

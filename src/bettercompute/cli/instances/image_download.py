@@ -7,12 +7,13 @@ but an image whose hash is known may be.
 from __future__ import annotations
 
 import http.client
+import string
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from enum import Enum, auto
 from pathlib import Path
 from typing import Final
-from urllib.parse import unquote, urljoin, urlsplit
+from urllib.parse import quote, unquote, urljoin, urlsplit
 
 from bettercompute.api_access.http_client import HttpClient, HttpError
 from bettercompute.cli.instances.checksum_files import Checksum, find_checksum
@@ -20,7 +21,7 @@ from bettercompute.errors import BetterComputeError, Refused, Unavailable
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.text.quantities import format_size
 from bettercompute.transport import https
-from bettercompute.vms.images.images import USER_AGENT, check_url, without_query
+from bettercompute.vms.images.images import USER_AGENT, url_problem, without_query
 
 __all__: list[str] = []
 
@@ -73,9 +74,12 @@ def _path_in(location: str) -> str:
 
 @contextmanager
 def open_url(
-    url: str, *, plain_http: PlainHttp, silence_s_max: float = IDLE_TIMEOUT_S
+    url: str, *, plain_http: PlainHttp, silence_s_max: float = IDLE_TIMEOUT_S, is_for_hosts: bool = False
 ) -> Iterator[http.client.HTTPResponse]:
-    """Yield the response at the end of the redirects. Raises `Refused` or `Unavailable`."""
+    """Yield the response at the end of the redirects. Raises `Refused` or `Unavailable`.
+
+    `is_for_hosts`: hosts will download the file themselves, so a redirect must meet their stricter rules.
+    """
     for _ in range(1 + REDIRECTS_MAX):
         parts = urlsplit(url)
         # Only checksum files are fetched with `NEVER`.
@@ -95,7 +99,7 @@ def open_url(
                     raise _bad_status(url, response.status)
         except HttpError as error:
             raise build_download_error(error, url) from None
-        url = _checked_redirect_target(url, location, plain_http)
+        url = _checked_redirect_target(url, location, plain_http, is_for_hosts=is_for_hosts)
     raise _refuse(f"the URL redirects more than {REDIRECTS_MAX} times, which hosts do not follow: give the final URL")
 
 
@@ -120,17 +124,28 @@ def _is_this_computer(url: str) -> bool:
     return is_this_machine(urlsplit(url).hostname or "")
 
 
-def _checked_redirect_target(url: str, location: str, plain_http: PlainHttp) -> str:
+def _checked_redirect_target(url: str, location: str, plain_http: PlainHttp, *, is_for_hosts: bool) -> str:
     origin = urlsplit(url)
     try:
         target = urljoin(url, location)
-        check_url(target)
-    except ValueError, Refused:
-        raise _refuse(f"{origin.netloc} redirects to a URL that hosts do not follow: use another server") from None
+        parts = urlsplit(target)
+    except ValueError:
+        raise _refuse(f"{origin.netloc} redirects to an unusable URL, which is malformed: use another server") from None
+    if cause := _cause_against(f"{parts.scheme}://{parts.netloc}"):
+        raise _refuse(f"{origin.netloc} redirects to an unusable URL, which {cause}: use another server")
+    if is_for_hosts and (cause := _cause_against(target)):
+        problem = f"{origin.netloc} redirects to a URL that hosts do not follow, because it {cause}"
+        raise _refuse(f"{problem}: add the image with --copy, or use another server")
     # After a redirect to plain HTTP, an attacker on the network could replace the file, and we would trust its hash.
-    if (origin.scheme, urlsplit(target).scheme) == ("https", "http") and plain_http is not PlainHttp.ANYWHERE:
+    if (origin.scheme, parts.scheme) == ("https", "http") and plain_http is not PlainHttp.ANYWHERE:
         raise _refuse(f"{origin.netloc} redirects from https to http: use a mirror that serves the file by https")
-    return target
+    # Encode what a request line cannot carry, as curl does. `http.client` has decoded the header as Latin-1.
+    return quote(target, safe=string.punctuation, encoding="latin-1", errors="replace")
+
+
+def _cause_against(url: str) -> str:
+    """Return why hosts would refuse a URL, without the fix, which is meant for a URL that the user has written."""
+    return url_problem(url).partition(": ")[0]
 
 
 def _bad_status(url: str, status: int) -> BetterComputeError:

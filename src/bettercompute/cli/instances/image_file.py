@@ -79,7 +79,7 @@ class ExpectedProperties:
 def inspect_remote_image(url: str, expected: ExpectedProperties) -> ImageFile:
     """Read a file that hosts will download themselves. Nothing is written to disk."""
     scan = _Scan(expected, bytes_max=FILE_BYTES_MAX)
-    with open_url(url, plain_http=PlainHttp.AS_GIVEN) as response:
+    with open_url(url, plain_http=PlainHttp.AS_GIVEN, is_for_hosts=True) as response:
         scan.consume(_body_chunks(response), label="reading", total_bytes=response.length)
     return scan.result(_in_memory_reader(scan.start))
 
@@ -87,7 +87,9 @@ def inspect_remote_image(url: str, expected: ExpectedProperties) -> ImageFile:
 def check_image_header(url: str, expected: ExpectedProperties, *, sha256: str) -> ImageFile | str:
     """Check only the start of a file whose hash and format are known. If it cannot be fetched, return why."""
     try:
-        with open_url(url, plain_http=PlainHttp.AS_GIVEN, silence_s_max=_HEADER_IDLE_TIMEOUT_S) as response:
+        with open_url(
+            url, plain_http=PlainHttp.AS_GIVEN, silence_s_max=_HEADER_IDLE_TIMEOUT_S, is_for_hosts=True
+        ) as response:
             file_bytes = response.length
             start = response.read(_START_BYTES)
     except (Refused, Unavailable) as error:
@@ -161,15 +163,24 @@ class _Scan:
         _check_no_web_page(self.start)
         for checksum in self._expected.checksums:
             if (found := self._digests[checksum.algorithm].hexdigest()) != checksum.hex:
-                raise _refuse(
-                    f"the file's hash is {found}, not {checksum.hex}: take the hash and the file from the same build. "
-                    "If a mirror is just being updated, try again later; otherwise the file was damaged or altered"
-                )
+                raise _wrong_hash(found, checksum, is_compressed=bool(unpacker_for(self.start)))
 
     def result(self, read_file: Read) -> ImageFile:
         """Return the properties of the consumed file. `read_file` may be able to read only the file's start."""
         sha256 = self._digests["sha256"].hexdigest()
         return _describe(read_file, self._expected, file_bytes=self._file_bytes, sha256=sha256)
+
+
+def _wrong_hash(found: str, expected: Checksum, *, is_compressed: bool) -> Refused:
+    # The unpacked image is not hashed to make sure, because no decompressor may see unverified bytes.
+    if_unpacked = (
+        "The file is compressed, so if you have the hash of the unpacked image, unpack it and add that with --file. "
+    )
+    return _refuse(
+        f"the file's hash is {found}, not {expected.hex}: take the hash and the file from the same build. "
+        f"{if_unpacked if is_compressed else ''}"
+        "If a mirror is just being updated, try again later; otherwise the file was damaged or altered"
+    )
 
 
 def _in_memory_reader(start: bytes) -> Read:

@@ -32,7 +32,7 @@ def check_name(name: str) -> None:
 
 def check_url(url: str) -> None:
     """Refuse a URL that no host would download. No refusal repeats the URL, because it may hold a credential."""
-    if problem := _url_problem(url):
+    if problem := url_problem(url):
         raise refuse(Reason.BAD_REQUEST, f"the image's URL {problem}")
 
 
@@ -45,7 +45,7 @@ def check_file_name(url: str, *, may_be_iso: bool = False) -> None:
 
 def check_source(url: str, *, noun: str) -> None:
     """Refuse a URL that is unfit to be stored with an image, as the place to look for newer builds."""
-    if problem := _url_problem(url):
+    if problem := url_problem(url):
         raise refuse(Reason.BAD_REQUEST, f"{noun} {problem}")
     if "#" in url:
         raise refuse(Reason.BAD_REQUEST, f"{noun} has a fragment: leave out the # and what follows it")
@@ -53,7 +53,8 @@ def check_source(url: str, *, noun: str) -> None:
         raise refuse(Reason.BAD_REQUEST, f"{noun} has a query, which every viewer would see: use a URL without one")
 
 
-def _url_problem(url: str) -> str:
+def url_problem(url: str) -> str:
+    """Return what is wrong with a URL, as `CAUSE: FIX` and without the URL. Empty: hosts would download it."""
     if len(url) > URL_CHARACTERS_MAX:
         return f"has {len(url):,} characters, and the limit is {URL_CHARACTERS_MAX:,}: use a shorter one"
     if not (url.isascii() and url.isprintable()) or " " in url:
