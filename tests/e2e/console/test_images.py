@@ -45,13 +45,20 @@ def test_a_replacement_gets_the_system_that_the_form_shows(page):
         stack.client.post("/v1/images", {"name": "own", "os": "windows", "licences": ["windows"], **file})
         sign_in(page, stack, view="images")
         dialog = page.get_by_role("dialog")
-        for typed, licences, options in (("", ["windows"], ""), ("none", [], " --licence none")):
+        for system, typed, options, stored in (
+            (None, "", "--firmware uefi", ("windows", "uefi", ["windows"])),
+            ("Linux or other", "none", "--firmware uefi --os other --licence none", ("", "uefi", [])),
+        ):
             button(page, "Add an image…").click()
             button(page, "Add by URL…").click()
             dialog.get_by_label("Replace the image").check()
+            dialog.get_by_label("Name", exact=True).fill("own")
+            expect(dialog.get_by_label("Operating system")).to_have_value("windows")
+            if system:
+                dialog.get_by_label("Operating system").select_option(label=system)
             dialog.get_by_placeholder("As before").fill(typed)
             button(dialog, "Copy as command").click()
-            expect(dialog).to_contain_text(f"--os other{options} --replace")
+            expect(dialog).to_contain_text(f"{options} --replace")
             submit(page, "Add", {"Name": "own", "URL": "https://images.invalid/b", "SHA-256": "cd" * 32})
             image = stack.client.get("/v1/images/own")
-            assert (image["os"], image["firmware"], image["licences"]) == ("", "bios", licences)
+            assert (image["os"], image["firmware"], image["licences"]) == stored

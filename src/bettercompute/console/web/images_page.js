@@ -169,20 +169,40 @@ function addUrlDialog() {
     url: "",
     sha256: "",
     format: "qcow2",
-    firmware: "bios",
-    os: "",
     licences: "",
     owner: "",
     replace: false,
   };
-  const isWindows = () => values.os === "windows";
+  const replaced = () => {
+    const images = values.replace ? read(FIRST_PAGE).value?.items : undefined;
+    return images?.find((/** @type {any} */ image) => image.name === values.name.trim().toLowerCase());
+  };
+  /** Until the user chooses, the form shows the values of the image that is replaced.
+   * @type {{os?: string, firmware?: string}} */
+  const chosen = {};
+  const system = {
+    get os() {
+      return chosen.os ?? replaced()?.os ?? "";
+    },
+    set os(value) {
+      chosen.os = value;
+    },
+    get firmware() {
+      return chosen.firmware ?? replaced()?.firmware ?? "bios";
+    },
+    set firmware(value) {
+      chosen.firmware = value;
+    },
+  };
+  const isWindows = () => chosen.os === "windows";
   const body = () => ({
     ...values,
     name: values.name.trim(),
     url: values.url.trim(),
     // It may be pasted with its file name, as sha256sum prints it.
     sha256: /\b[0-9a-f]{64}\b/.exec(values.sha256.toLowerCase())?.[0] ?? "",
-    firmware: isWindows() ? "uefi" : values.firmware,
+    firmware: isWindows() ? "uefi" : system.firmware,
+    os: chosen.os, // if it is left out, a replacement keeps its image's system
     licences: parseLicences(values.licences),
     owner: values.owner.trim(),
   });
@@ -208,12 +228,12 @@ function addUrlDialog() {
       ),
       fieldRow(
         choice("Format", values, "format", ["qcow2", "raw", { value: "iso", text: "ISO" }]),
-        choice("Operating system", values, "os", [{ value: "", text: "Linux or other" }, {
+        choice("Operating system", system, "os", [{ value: "", text: "Linux or other" }, {
           value: "windows",
           text: "Windows",
         }]),
         !isWindows() &&
-          choice("Firmware", values, "firmware", [{ value: "bios", text: "BIOS" }, { value: "uefi", text: "UEFI" }]),
+          choice("Firmware", system, "firmware", [{ value: "bios", text: "BIOS" }, { value: "uefi", text: "UEFI" }]),
       ),
       fieldRow(
         field("Licences to bill", values, "licences", {
@@ -227,9 +247,9 @@ function addUrlDialog() {
     command() {
       const { name, replace, os, licences, ...options } = body();
       // Without `--os`, a replacement would keep the old image's system.
-      const system = ["os", os || (replace ? "other" : "")];
+      const osOption = ["os", os === "" && replace ? "other" : os];
       const licenceNames = licences?.length === 0 ? ["none"] : licences ?? [];
-      const given = [...Object.entries(options), system, ...licenceNames.map((licence) => ["licence", licence])]
+      const given = [...Object.entries(options), osOption, ...licenceNames.map((licence) => ["licence", licence])]
         .flatMap(([option, value]) => value ? [`--${option}`, value] : []);
       return shellLine(["better-compute", "images", "add", name || "NAME", ...given, ...replace ? ["--replace"] : []]);
     },
