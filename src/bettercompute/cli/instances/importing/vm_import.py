@@ -237,6 +237,7 @@ class VmImport:
                 # Its lock, autostart and power state have been the operator's again since then.
                 self.outcome.result = "unchanged"
                 self.outcome.note("it was already rolled back, so nothing is changed")
+                self._warn_of_freed_addresses(record, instance)
                 return
             has_disks = instance["state"] not in {"deleting", "deleted"}
             if has_disks:
@@ -249,10 +250,13 @@ class VmImport:
             self.outcome.note(f"its instance is deleted, and the original VM {state}")
             if has_disks and instance["state"] != "importing":
                 self.outcome.note(way_back.describe_deleted_disks(instance))
-            for warning in way_back.floating_address_warnings(instance):
-                self.outcome.warn(warning)
-            for warning in way_back.unreserved_address_warnings(self._client, record, instance):
-                self.outcome.warn(warning)
+            self._warn_of_freed_addresses(record, instance)
+
+    def _warn_of_freed_addresses(self, record: ImportRecord, instance: Instance) -> None:
+        for warning in way_back.floating_address_warnings(instance):
+            self.outcome.warn(warning)
+        for warning in way_back.unreserved_address_warnings(self._client, record, instance):
+            self.outcome.warn(warning)
 
     def _begin(self, taken: dict[str, str]) -> tuple[Review, Instance]:
         """Review the source, and reserve or fetch its instance. Report all refusals together before failing."""
