@@ -236,7 +236,9 @@ class VmImport:
             if instance["state"] == "deleted" and record.is_rolled_back():
                 # Its lock, autostart and power state have been the operator's again since then.
                 self.outcome.result = "unchanged"
-                self.outcome.note("it was already rolled back, so nothing is changed")
+                self.outcome.note(
+                    f"nothing is changed, as it was already rolled back: {way_back.describe_state(source)}"
+                )
                 self._warn_of_freed_addresses(record, instance)
                 return
             has_disks = instance["state"] not in {"deleting", "deleted"}
@@ -246,8 +248,7 @@ class VmImport:
             self.outcome.way_back = way_back.list_rollback_commands(source, record)
             way_back.roll_back_import(self._client, source, record, wait_ms=self._settings.wait_ms)
             self.outcome.result, self.outcome.way_back = "returned", ()
-            state = "is off: start it when you need it" if source.is_off() else "runs again"
-            self.outcome.note(f"its instance is deleted, and the original VM {state}")
+            self.outcome.note(f"its instance is deleted, and {way_back.describe_state(source)}")
             if has_disks and instance["state"] != "importing":
                 self.outcome.note(way_back.describe_deleted_disks(instance))
             self._warn_of_freed_addresses(record, instance)

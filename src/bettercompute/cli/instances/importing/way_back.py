@@ -108,6 +108,11 @@ def roll_back_import(client: ApiClient, source: Source, record: ImportRecord, *,
     record.save()
 
 
+def describe_state(source: Source) -> str:
+    """Say whether the source runs after a rollback."""
+    return f"the original VM {'is off: start it when you need it' if source.is_off() else 'runs again'}"
+
+
 def describe_deleted_disks(instance: Mapping[str, Any]) -> str:
     """Say where an operator can still get what the guest has written since the switch."""
     where = f"the trash of {instance['node_id']}, as {instance['allocation_id']}"
