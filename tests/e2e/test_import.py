@@ -655,7 +655,7 @@ def test_a_list_says_that_it_cannot_return_a_vm_of_another_user(old, tmp_path, m
     old.do(vmid, "--finish")
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "other"))
     assert "on the host that ran --finish" in old.do(*list_of(tmp_path, vmid), "--back").stderr
-    old.do(vmid, "--finish")  # this user takes the import over
+    old.do(vmid, "--finish", "--again")  # this user takes the import over
     old.stack.run("instances", "delete", f"web-{vmid}", "--wait", "5m")
     old.do(vmid, "--back")
     assert old.vm(vmid)["status"] == "running"
