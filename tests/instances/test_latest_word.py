@@ -5,6 +5,7 @@ import pytest
 from bettercompute.services.instances import orders
 from tests.instances.paid_site import PLANS, paid  # noqa: F401 - a fixture
 from tests.instances.shop import GIB, api_context, context, folder, shop, store  # noqa: F401 - fixtures
+from tests.instances.shop_restores import fail_over
 
 # ruff: noqa: F811 - fixtures
 
@@ -80,3 +81,25 @@ async def test_an_unsuspension_starts_only_a_vm_that_ran(paid, shop, state, acco
     for suspended in (True, False):
         await paid.sell(suspended=suspended)
     assert (await paid.settle())["state"] == "running"
+
+
+@pytest.mark.parametrize("then", ["confirm", "other-change"])
+async def test_no_address_is_released_while_a_failover_may_have_lost_a_later_order(paid, shop, then):
+    await paid.sell(extra_addresses=2)
+    await paid.settle()
+    await paid.vanish("h1")
+    assert (await paid.sell(extra_addresses=0))["state"] == "waiting"
+    await shop.turn_to(shop.now_ms + 60_000)
+    await fail_over(shop.database)
+    await shop.ask("POST", "recovery/confirm", {"topic": "hosts"})
+    await paid.settle()
+    assert len(await paid.addresses()) == 2
+    if then == "confirm":
+        await shop.ask("POST", "recovery/confirm", {"topic": "changes"})
+    else:
+        await paid.sell(backups=True)
+        await paid.settle()
+        assert len(await paid.addresses()) == 2
+        await paid.sell(extra_addresses=0)
+    await paid.settle()
+    assert await paid.addresses() == []

@@ -381,3 +381,25 @@ async def test_a_customer_deletes_a_network_with_its_router_but_not_with_a_membe
     assert await held(shop) == {"networks", "routers", "reserved-addresses"}
     await shop.ask("DELETE", "private-networks/backend", who="own", cascade=True)
     assert await held(shop) == set()
+
+
+@pytest.mark.parametrize("decision", ["resume", "terminate", "confirm"])
+async def test_a_termination_waits_while_a_failover_may_have_lost_its_undoing(shop, account, monkeypatch, decision):
+    await shop.order("app", **OWNED)
+    with monkeypatch.context() as patch:
+        patch.setattr(termination, "_THINGS_MAX", 0)  # the VM's turn has not come yet
+        await shop.ask("POST", f"{PATH}/terminate")
+    await shop.turn_to(at(1, 5))
+    await fail_over(shop.database)
+    await shop.turn_to(at(1, 6))
+    await shop.obeys()
+    await shop.ask("POST", "recovery/confirm", {"topic": "hosts"})
+    await shop.work()
+    assert await customers.live_instances(shop.database, ACCOUNT)
+    assert "it is held" in (await shop.ask("GET", PATH))["termination_message"]
+    if decision == "confirm":
+        await shop.ask("POST", "recovery/confirm", {"topic": "changes"})
+    else:
+        await shop.ask("POST", f"{PATH}/{decision}")
+    await shop.work()
+    assert bool(await customers.live_instances(shop.database, ACCOUNT)) == (decision == "resume")

@@ -10,7 +10,7 @@ from bettercompute.services.doctor import mac_addresses as doctor
 from bettercompute.store import nodes
 from tests.instances.address_site import SHOP, site  # noqa: F401 - a fixture
 from tests.instances.shop import GIB, api_context, at, context, folder, shop, store  # noqa: F401 - fixtures
-from tests.instances.shop_restores import back_up
+from tests.instances.shop_restores import back_up, fail_over
 
 # ruff: noqa: F811 - fixtures
 
@@ -469,3 +469,18 @@ async def test_a_lost_vm_can_give_up_a_floating_address_that_only_its_host_could
     assert "addresses unassign shop-ip" in await shop.refused(*repair)
     await shop.ask("POST", "addresses/shop-ip/unassign", {})
     assert (await shop.ask(*repair))["instance"]["addresses"][0] == TWO
+
+
+async def test_a_host_that_returns_late_after_a_failover_reports_a_changed_mac_address(shop, site):
+    await shop.ask(*request((ONE, MAC, "h1")))
+    await site.order("changed", "h1", plan=None, network="rented")
+    backup = await back_up(shop)
+    await shop.turn_to(at(2))
+    await shop.ask(*request((ONE, THIRD)))
+    await site.sign("h1")
+    await backup.restore(reporting=())
+    await shop.database.query("DELETE FROM restore_doubts")
+    await fail_over(shop.database)
+    await shop.ask("POST", "recovery/confirm", {"topic": "hosts"})
+    await backup.report("h1")
+    assert await listed(shop) == {ONE: (THIRD, "h1")}

@@ -26,6 +26,7 @@ from bettercompute.billing.plans import Plan
 from bettercompute.models.billing import PlanChange, PlanRequest, PlanShape, PricesChange, PricesShape
 from bettercompute.models.fields import Id
 from bettercompute.models.times import ms_of
+from bettercompute.services.backups import lost_memberships
 from bettercompute.services.customers import accounts, catalog
 from bettercompute.store import catalog as stored_catalog
 from bettercompute.store import ledger, networks
@@ -62,7 +63,7 @@ async def add_plan(request: PlanRequest, context: Context, caller: callers.Admin
 
     async def work(transaction: Transaction) -> PlanShape:
         plan = Plan(**_plan_fields(request))
-        add = catalog.add_plan if request.as_version is None else catalog.recreate_lost_plan_version
+        add = catalog.add_plan if request.as_version is None else lost_memberships.recreate_lost_plan_version
         added = await add(context, transaction, plan, asked_by=caller.name)
         return (await _shapes(transaction, [added], caller))[0]
 
@@ -87,7 +88,9 @@ async def update_plan(
             changed = await catalog.update_plan(context, transaction, name, _plan_fields(request), asked_by=caller.name)
         else:
             plan = replace(await catalog.find_plan(transaction, name), **_plan_fields(request))
-            changed = await catalog.recreate_lost_plan_version(context, transaction, plan, asked_by=caller.name)
+            changed = await lost_memberships.recreate_lost_plan_version(
+                context, transaction, plan, asked_by=caller.name
+            )
         return (await _shapes(transaction, [changed], caller))[0]
 
     return await once(PlanShape, work)

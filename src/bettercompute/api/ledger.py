@@ -42,6 +42,7 @@ from bettercompute.models.fields import Id, Text
 from bettercompute.models.times import ms_of, rfc3339
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import owners, spending
+from bettercompute.services.backups import lost_memberships
 from bettercompute.services.ledger import corrections, days, uninvoiced
 from bettercompute.store import intervals, ledger
 from bettercompute.store.database import Transaction
@@ -183,7 +184,7 @@ async def accept_adopted(
     """Bill adopted instances and bookings. The next day that is closed gets what was left out."""
 
     async def work(transaction: Transaction) -> Page[AdoptedShape]:
-        decided = await corrections.decide(
+        decided = await lost_memberships.accept(
             context,
             transaction,
             request.resource_ids,

@@ -152,7 +152,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
         await instance_workflows.supersede(transaction, workflow.subject)
         return False
     # There is an objection if, for example, the request's token was revoked or the database was restored.
-    current, objection = await engine.check_may_proceed(transaction, workflow)
+    current, objection = await engine.check_may_proceed(transaction, workflow, is_irreversible=True)
     if objection is None:
         return await _advance(context, transaction, current)
     await _put_on_hold(transaction, current, reason=objection.reason, explanation=objection.message)

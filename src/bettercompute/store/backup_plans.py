@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 
+from bettercompute.protocol.messages import InstanceSpec
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.doctor import NAMED_MAX, AffectedNode
 from bettercompute.workflows.backup_plans import Plan
@@ -111,6 +112,12 @@ async def members(queries: Queries, instance_ids: Sequence[str]) -> dict[str, Me
     """Return the membership of each instance by its id, omitting instances without a plan."""
     rows = await queries.fetch("backup_plans.members", instance_ids=list(instance_ids)) if instance_ids else []
     return {row["instance_id"]: Member(**dict(row)) for row in rows}
+
+
+async def list_specs(queries: Queries, *, after: str, page_size: int) -> list[tuple[InstanceSpec, str]]:
+    """Return the specs of live instances in the order of their ids, each with the plan that it follows. Empty: none."""
+    rows = await queries.fetch("backup_plans.specs", after=after, page_size=page_size)
+    return [(InstanceSpec.FromString(row["entry"]), row["plan"]) for row in rows]
 
 
 async def lock_member(transaction: Transaction, instance_id: str) -> Member | None:

@@ -15,7 +15,8 @@ automatically (`controllers.lost_tail`), and so do the other holds if all witnes
 
 The hosts' reports end the doubt `changes`, so that doubt may guard only data that hosts know: instances with their
 addresses, firewalls and volumes. Work that depends on other data, and that cannot be undone or harms a customer, checks
-`is_unconfirmed` instead: closing a day, reaching a spending limit, beginning a throttle, and removing a backup.
+`is_unconfirmed` instead: closing a day, reaching a spending limit, beginning a throttle, and removing a backup. A
+termination and the release of ordered addresses check `may_have_lost_undoing`.
 """
 
 from __future__ import annotations
@@ -201,6 +202,25 @@ async def get_unconfirmed_period(queries: Queries) -> LostTime | None:
 async def is_unconfirmed(queries: Queries) -> bool:
     """Return whether an admin has yet to repeat the changes that a restore or a new timeline has lost."""
     return Topic.CHANGES in await recovery.doubts(queries) or await get_unconfirmed_period(queries) is not None
+
+
+async def may_host_know_more(queries: Queries, node_id: str) -> bool:
+    """Return whether a host is trusted with changes that only a restored database can lack, such as a transfer.
+
+    Root on a host can report anything. So once the doubt `changes` has ended without an admin, only a host that has
+    yet to report all its instances is trusted, and only until the span is confirmed.
+    """
+    if Topic.CHANGES in await recovery.doubts(queries):
+        return True
+    if await get_unconfirmed_period(queries) is None:
+        return False
+    return await queries.fetch_one("lost_tail.is_host_unreported", node_id=node_id) is not None
+
+
+async def may_have_lost_undoing(queries: Queries, *, begun_at_ms: int) -> bool:
+    """Return whether a request of that time may have been taken back in a span that nobody has confirmed."""
+    period = await get_unconfirmed_period(queries)
+    return period is not None and begun_at_ms <= period.until_ms
 
 
 async def is_long_and_unconfirmed(queries: Queries) -> bool:

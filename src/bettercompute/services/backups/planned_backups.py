@@ -12,6 +12,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from bettercompute.billing import overrides
+from bettercompute.billing.plans import Plan as ProductPlan
 from bettercompute.errors import Refused, ToldToCustomers
 from bettercompute.protocol.messages import InstanceSpec
 from bettercompute.protocol.statuses import ASK_PROVIDER, Code, Reason, conflict, refuse
@@ -19,7 +20,7 @@ from bettercompute.services.backups import backup_rights, backups, chains
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import sales
 from bettercompute.services.instances.rights import Asker
-from bettercompute.store import backup_plans, controller_runs, images, instance_workflows, recovery
+from bettercompute.store import backup_plans, controller_runs, images, instance_workflows
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.images import Image
 from bettercompute.store.instances import Instance
@@ -81,17 +82,20 @@ async def assign_plan(asker: Asker, transaction: Transaction, instance: Instance
 
 
 async def assign_plan_after_db_restore(transaction: Transaction, entry: InstanceSpec) -> None:
-    """Apply the backup plan of a spec that a host reports, but only after a database restore.
+    """Apply the backup plan of a spec that a host has reported. The caller has a reason to trust that spec.
 
-    Otherwise a host could stop the backups of its instances.
+    Otherwise a host could stop the backups of its instances, or order backups at a customer's cost.
     """
     name = await _implied_plan(transaction, entry)
-    # `CHANGES` is in doubt from a database restore until the lost changes have been confirmed.
-    if name is None or recovery.Topic.CHANGES not in await recovery.doubts(transaction):
-        return
-    if name != await _current_plan_name(transaction, entry.instance_id):
-        with suppress(Refused):  # the database has forgotten the backup plan too
+    if name is not None and name != await _current_plan_name(transaction, entry.instance_id):
+        with suppress(Refused):  # the database has forgotten the backup plan too: see `lost_memberships`
             await _set_membership(transaction, entry.instance_id, name)
+
+
+async def reassign_implied_plan(asker: Asker, transaction: Transaction, held: Instance, entry: InstanceSpec) -> None:
+    """Apply the backup plan of a spec even though a request does not change it. A restore may have left another."""
+    if _plan_inputs(entry) == _plan_inputs(held.entry):
+        await assign_plan(asker, transaction, held, await _implied_plan(transaction, entry))
 
 
 async def find_plan_after_change(queries: Queries, entry: InstanceSpec, *, before: InstanceSpec) -> str | None:
@@ -166,10 +170,14 @@ def _plan_inputs(spec: InstanceSpec) -> tuple[object, ...]:
 
 
 async def _implied_plan(queries: Queries, spec: InstanceSpec) -> str | None:
+    return derive_plan(spec, await sales.plan_of(queries, spec))
+
+
+def derive_plan(spec: InstanceSpec, product: ProductPlan | None) -> str | None:
     """Return the backup plan that a spec implies. None: it was never sold at a product plan, or is not billed yet."""
     if spec.left_over or not spec.HasField("overrides"):
         return None
-    if (product := await sales.plan_of(queries, spec)) is not None:
+    if product is not None:
         return overrides.backup_plan_of(spec, product)
     return spec.overrides.backup_plan if spec.overrides.HasField("backup_plan") else None
 

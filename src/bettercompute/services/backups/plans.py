@@ -10,7 +10,7 @@ from dataclasses import asdict, replace
 from typing import Any, Final
 
 from bettercompute.protocol.statuses import Code, conflict
-from bettercompute.services.backups import chains
+from bettercompute.services.backups import chains, lost_memberships
 from bettercompute.services.backups.planned_backups import assign, find
 from bettercompute.services.backups.stores import check_name
 from bettercompute.services.context import ServiceContext
@@ -46,6 +46,7 @@ async def add(context: ServiceContext, transaction: Transaction, plan: Plan, *, 
     if not await backup_plans.insert(transaction, plan):
         fix = f"choose another name, or run `better-compute backup-plans set {plan.name}`"
         raise conflict(Code.NAME_TAKEN, f"a different plan is already named {plan.name}", fix)
+    await lost_memberships.restore_members(transaction, plan.name)
     await _record(context, transaction, "add", plan, asked_by=asked_by)
     return plan
 

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 from bettercompute.errors import BetterComputeError
 from bettercompute.object_storage import CONFIGURED, NAME_BYTES, StoreKind, file_name
-from bettercompute.services.backups import bucket_settings, restorable, store_checks
+from bettercompute.services.backups import bucket_settings, lost_memberships, restorable, store_checks
 from bettercompute.services.doctor.finding import DoctorContext, Finding, count_of, failed, ok, warning
 from bettercompute.services.store_client import StoreClient
 from bettercompute.store import backup_audits, backup_plans, backups, doctor, image_copies, images, store_files, stores
@@ -64,6 +64,18 @@ async def check_overdue(context: DoctorContext) -> Finding:
         f"{count_of(hosts)} with instances whose planned backup is overdue",
         cure="fix what the reason names (see docs/reference/failures.md); the plan tries again within an hour",
         nodes=hosts,
+    )
+
+
+async def check_unplanned(context: DoctorContext) -> Finding:
+    """Whether each instance follows the backup plan that it was sold with."""
+    mismatches = lost_memberships.find_mismatches(context.database)
+    if not (names := [f"{one.spec.name} ({one.implied})" async for one in mismatches if one.implied]):
+        return ok("each instance follows the backup plan that it was sold with")
+    return warning(
+        f"these instances do not follow the backup plan that they were sold with: {_first_few(names)}",
+        cure="compare them with your orders, and run `instances set NAME --from-plan backup-plan`, or give "
+        "`--backup-plan PLAN` if the instance had its own",
     )
 
 

@@ -94,6 +94,7 @@ CHECKS: tuple[Check, ...] = (
     Check("instances.left-over", backups.check_left_over),
     Check("images.usable", images.check_images),
     Check("backups.overdue", backups.check_overdue),
+    Check("backups.unplanned", backups.check_unplanned),
     Check("backups.restorable", backups.check_restorable),
     Check("backups.damaged", backups.check_damaged),
     Check("backups.verified", backups.check_verified),

@@ -25,7 +25,7 @@ from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import guards, lookup, rebuilds, rows, sales, workflows
 from bettercompute.services.instances.rights import Asker
 from bettercompute.services.storage import instance_disks
-from bettercompute.store import controller_runs, instance_workflows, instances
+from bettercompute.store import controller_runs, instance_workflows, instances, lost_tail
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Instance
 from bettercompute.vms import entries
@@ -175,9 +175,10 @@ async def store_reported_instances(
     await rows.write(
         context, transaction, items, node_id=node_id, before=before, created_by=by, part_of=part_of, boot_id=boot_id
     )
-    for item in items:
-        if item.adopted and item.entry.state != messages.INSTANCE_STATE_DELETED:
-            await planned_backups.assign_plan_after_db_restore(transaction, item.entry)
+    adopted = [item.entry for item in items if item.adopted and item.entry.state != messages.INSTANCE_STATE_DELETED]
+    if adopted and await lost_tail.may_host_know_more(transaction, node_id):
+        for spec in adopted:
+            await planned_backups.assign_plan_after_db_restore(transaction, spec)
 
 
 async def record(

@@ -15,7 +15,7 @@ from typing import Final, TypeAlias
 from bettercompute.delivery.interruptions import PAUSED, RESTORED, Verdict, Wait
 from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.services.context import ServiceContext
-from bettercompute.store import capacity, instance_workflows
+from bettercompute.store import capacity, instance_workflows, lost_tail
 from bettercompute.store.database import Transaction
 from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.interruptions import may_continue
@@ -48,12 +48,17 @@ async def take_step(
 
 
 async def check_may_proceed(
-    transaction: Transaction, workflow: Workflow, *, node_ids: Sequence[str] = (), kinds: Sequence[str] = ()
+    transaction: Transaction,
+    workflow: Workflow,
+    *,
+    node_ids: Sequence[str] = (),
+    kinds: Sequence[str] = (),
+    is_irreversible: bool = False,
 ) -> tuple[Workflow, Verdict]:
     """Return the workflow, and the verdict on whether it continues, waits or is cancelled.
 
     `node_ids` and `kinds` are the hosts and the kinds of commands that it still needs. If it must wait, the reason is
-    stored in the returned workflow.
+    stored in the returned workflow. With `is_irreversible`, it also waits while `may_have_been_undone`.
     """
     verdict = None
     if not workflow.cancelled_by:  # a cancelled workflow may always clean up, and the verdict None means "continue"
@@ -63,7 +68,7 @@ async def check_may_proceed(
             actor=None if workflow.kept else workflow.asked_by,
             kinds=kinds,
             # It was running in a database backup that has been restored, and nobody has resumed it since.
-            restored=workflow.restored,
+            restored=workflow.restored or (is_irreversible and await may_have_been_undone(transaction, workflow)),
             node_ids=node_ids,
             begun_at_ms=workflow.started_at_ms or 0,
             # Continue when the requester's token expires: a workflow may take hours, and a token may last minutes.
@@ -77,6 +82,11 @@ async def check_may_proceed(
     if updated == workflow:
         return workflow, verdict
     return await instance_workflows.update(transaction, updated), verdict
+
+
+async def may_have_been_undone(transaction: Transaction, workflow: Workflow) -> bool:
+    """Return whether a database failover may have lost a request that took the workflow back."""
+    return await lost_tail.may_have_lost_undoing(transaction, begun_at_ms=workflow.started_at_ms or 0)
 
 
 async def note_failure(transaction: Transaction, *, workflow_id: str, error: str) -> None:

@@ -36,7 +36,7 @@ from bettercompute.services.network import block_announcers, contests, firewall_
 from bettercompute.services.secrets.references import STORED_SCHEME, instance_prefix
 from bettercompute.services.storage import disks, forgotten, left_behind, probes
 from bettercompute.services.storage import snapshots as pool_snapshots
-from bettercompute.store import capacity, channels, conditions, instance_samples, instances, pools, recovery
+from bettercompute.store import capacity, channels, conditions, instance_samples, instances, lost_tail, pools, recovery
 from bettercompute.store import specs as stored_specs
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Host, Instance
@@ -210,7 +210,7 @@ async def _take_report(
         return _ReportOutcome(live=[instance.entry for instance in before.values()], refused=refused)
 
     # Compare the report with the database, and settle the differences.
-    is_restored = await _may_have_forgotten_changes(transaction, statuses)
+    is_restored = await _may_have_forgotten_changes(transaction, node_id, statuses)
     reading = await _compare_with_stored(transaction, body, before, now_ms=host.now_ms, is_restored=is_restored)
     await _note_forgotten_changes(transaction, node_id, reading, before)
     refused += reading.refused
@@ -277,11 +277,12 @@ def _wake_migration_workers(transaction: Transaction, before: dict[str, Instance
         notify_after_commit(transaction, {channels.OUTBOX: [telemetry.EVENT_INSTANCE_CHANGED]})
 
 
-async def _may_have_forgotten_changes(transaction: Transaction, statuses: Sequence[messages.InstanceStatus]) -> bool:
+async def _may_have_forgotten_changes(
+    transaction: Transaction, node_id: str, statuses: Sequence[messages.InstanceStatus]
+) -> bool:
     """Return whether the report has a transfer or a change of IP addresses that a restored database may lack."""
     has_such_change = any(status.spec.transferred_at_ms or status.spec.addresses_changed_at_ms for status in statuses)
-    # `doubts` are the topics that an admin has not confirmed since the last database restore.
-    return has_such_change and recovery.Topic.CHANGES in await recovery.doubts(transaction)
+    return has_such_change and await lost_tail.may_host_know_more(transaction, node_id)
 
 
 async def _note_forgotten_changes(

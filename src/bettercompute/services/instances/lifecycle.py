@@ -311,6 +311,8 @@ async def update(
         # Assign the backup plan here: for an instance that has never had a sales plan, it cannot be derived from the
         # spec.
         await planned_backups.assign_plan(asker, transaction, replace(held, entry=spec), backup_plan)
+        if "backup_plan" in from_plan:
+            await planned_backups.reassign_implied_plan(asker, transaction, held, spec)
 
     values = _requested_values(
         settings, plan=plan, site=site, spread_group=spread_group, from_plan=from_plan, ordered_image=ordered_image

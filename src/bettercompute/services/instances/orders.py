@@ -170,6 +170,8 @@ async def _supersede(transaction: Transaction, vm: Instance) -> OrderData:
     # Take over no fields that were requested with a stolen token, or that a database restore has brought back.
     _, objection = await engine.check_may_proceed(transaction, earlier)
     is_valid = objection is None and data.owner == vm.entry.owner
+    if await engine.may_have_been_undone(transaction, earlier):  # the new change would not wait with the release
+        data = replace(data, may_release=False)
     await instance_workflows.supersede(transaction, earlier.subject)
     return data if is_valid else OrderData()
 
@@ -298,13 +300,23 @@ async def _advance(
     if must_release:
         if shop_awaits_response and any(refusal.code not in _TRANSIENT_CODES for refusal in refusals.values()):
             data = replace(data, may_release=False)
-        if refused := await _attempt(order_parts.set_addresses, caller, transaction, vm, data):
+        held = None if shop_awaits_response else await _hold_release_after_failover(transaction, workflow)
+        if refused := held or await _attempt(order_parts.set_addresses, caller, transaction, vm, data):
             refusals[order_parts.set_addresses] = refused
     if not refusals:
         return _ended(workflow, WorkflowState.SUCCEEDED)
     refused_fields = {name for part in refusals for name in PARTS[part]}
     data = replace(data, pending={name: value for name, value in data.pending.items() if name in refused_fields})
     return await _postponed(transaction, workflow.with_data(data), list(refusals.values()))
+
+
+async def _hold_release_after_failover(transaction: Transaction, workflow: Workflow) -> Refused | None:
+    """Return a refusal if the customer may have ordered the addresses again in a time that the database has lost."""
+    if not await engine.may_have_been_undone(transaction, workflow):
+        return None
+    problem = "the database may have lost a later change, so no extra IP address is released"
+    fix = "repeat the latest change in the shop, or run `better-compute recovery confirm changes`"
+    return conflict(Code.WRONG_STATE, problem, fix, for_customer=f"the change is held: {ASK_PROVIDER}")
 
 
 async def _migrate_for_capacity(

@@ -22,7 +22,7 @@ from bettercompute.errors import Refused
 from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.statuses import ASK_PROVIDER, Code, conflict
 from bettercompute.services.capacity import room
-from bettercompute.store import address_uses, recovery
+from bettercompute.store import address_uses, lost_tail
 from bettercompute.store import mac_addresses as stored
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Instance
@@ -82,7 +82,7 @@ async def _adopt(transaction: Transaction, spec: messages.InstanceSpec, old: Ins
     leases = blocks.public_leases(spec)
     known = await stored.get(transaction, leases)
     reported = [Binding(lease, mac, node_id) for lease, mac in reported_macs.items() if lease in leases]
-    if await _is_report_trusted(transaction, spec):
+    if await _is_report_trusted(transaction, spec, node_id=node_id):
         removed = [lease for lease in known if lease in previous_macs and lease not in reported_macs]
         await stored.delete(transaction, removed)
         await _overwrite_bindings(transaction, reported, known, node_id=node_id)
@@ -94,10 +94,10 @@ async def _adopt(transaction: Transaction, spec: messages.InstanceSpec, old: Ins
         await stored.put(transaction, [binding for binding in reported if binding.address not in taken])
 
 
-async def _is_report_trusted(queries: Queries, spec: messages.InstanceSpec) -> bool:
-    """Return whether the database was restored, and no operator has confirmed yet that the lost changes are back."""
+async def _is_report_trusted(queries: Queries, spec: messages.InstanceSpec, *, node_id: str) -> bool:
+    """Return whether the spec may have changes that a restore of the database has lost."""
     # Never trust a copy that a migration or recovery has left behind: it may list an address that another host has now.
-    return not spec.left_over and recovery.Topic.CHANGES in await recovery.doubts(queries)
+    return not spec.left_over and await lost_tail.may_host_know_more(queries, node_id)
 
 
 async def _overwrite_bindings(

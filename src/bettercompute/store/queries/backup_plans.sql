@@ -124,3 +124,9 @@ RETURNING instance_id, plan, to_ms(due_at) AS due_at_ms, workflow_id, overdue, p
 SELECT a.node_id, min(i.name || ': ' || coalesce(nullif(p.problem, ''), 'it has not ended')) AS about
   FROM planned_instances p JOIN instances i USING (instance_id) JOIN allocations a USING (allocation_id)
  WHERE p.overdue AND i.state NOT IN ('deleting', 'deleted') GROUP BY a.node_id ORDER BY a.node_id LIMIT :page_size;
+
+-- name: backup_plans.specs
+-- other: read page by page; only an instance's spec says which plan it should follow
+SELECT i.entry, coalesce(p.plan, '') AS plan FROM instances i LEFT JOIN planned_instances p USING (instance_id)
+ WHERE i.instance_id > :after AND i.state <> 'deleted' AND i.state <> 'deleting' AND i.part_of IS NULL
+ ORDER BY i.instance_id LIMIT :page_size;

@@ -103,6 +103,10 @@ UPDATE ledger_state SET lost_since = least(lost_since, cleared.since) FROM clear
 -- other: read
 SELECT to_ms(since) AS since_ms, to_ms(coalesce(failed_at, until)) AS until_ms FROM lost_tail WHERE NOT confirmed;
 
+-- name: lost_tail.is_host_unreported
+-- other: read under the host's lock
+SELECT FROM capacity WHERE node_id = :node_id AND unreported_after_ms IS NOT NULL;
+
 -- name: lost_tail.confirm
 -- other: an admin's decision
 UPDATE lost_tail SET confirmed = true, awaited_processes = NULL WHERE NOT confirmed RETURNING confirmed;
