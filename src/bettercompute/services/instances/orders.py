@@ -300,8 +300,7 @@ async def _advance(
     if must_release:
         if shop_awaits_response and any(refusal.code not in _TRANSIENT_CODES for refusal in refusals.values()):
             data = replace(data, may_release=False)
-        held = None if shop_awaits_response else await _hold_release_after_failover(transaction, workflow)
-        if refused := held or await _attempt(order_parts.set_addresses, caller, transaction, vm, data):
+        if refused := await _release_addresses(caller, transaction, vm, workflow.with_data(data)):
             refusals[order_parts.set_addresses] = refused
     if not refusals:
         return _ended(workflow, WorkflowState.SUCCEEDED)
@@ -310,10 +309,12 @@ async def _advance(
     return await _postponed(transaction, workflow.with_data(data), list(refusals.values()))
 
 
-async def _hold_release_after_failover(transaction: Transaction, workflow: Workflow) -> Refused | None:
-    """Return a refusal if the customer may have ordered the addresses again in a time that the database has lost."""
+async def _release_addresses(
+    caller: Asker, transaction: Transaction, vm: Instance, workflow: Workflow
+) -> Refused | None:
+    """Attempt the release, unless the customer may have ordered the addresses again in a time that is lost."""
     if not await engine.may_have_been_undone(transaction, workflow):
-        return None
+        return await _attempt(order_parts.set_addresses, caller, transaction, vm, OrderData.of(workflow.data))
     problem = "the database may have lost a later change, so no extra IP address is released"
     fix = "repeat the latest change in the shop, or run `better-compute recovery confirm changes`"
     return conflict(Code.WRONG_STATE, problem, fix, for_customer=f"the change is held: {ASK_PROVIDER}")
