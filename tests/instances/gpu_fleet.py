@@ -34,6 +34,7 @@ class GpuNode:
         self.node_id, self.gpus = node_id, MemoryGpus(8, seed=node_id)
         self.gpus.timing = Timing(turn_s=0.0, grace_s=0.0, retry_s=0.1, retry_s_max=0.1, health_s=0.05, fabric_s=0.0)
         self.section, self.connected, self.is_old, self.signed = messages.DevicesSection(), True, False, None
+        self.session_id = "first"
         self.part = DevicesPart(
             self.gpus.ports(),
             entries=lambda: self.section,
@@ -45,7 +46,9 @@ class GpuNode:
         )
 
     def statement(self):
-        body = messages.AttestedReportBody(node_id=self.node_id, session_id="first", knows_assignments=not self.is_old)
+        body = messages.AttestedReportBody(
+            node_id=self.node_id, session_id=self.session_id, knows_assignments=not self.is_old
+        )
         if not self.is_old:
             self.part.add_to_statement(body)
         return body

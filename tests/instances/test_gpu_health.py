@@ -6,14 +6,16 @@ import pytest
 
 from bettercompute.capacity import placement
 from bettercompute.capacity.deliveries import sums_of
+from bettercompute.daemon.config import DaemonConfig
 from bettercompute.errors import Refused
+from bettercompute.protocol import messages
 from bettercompute.services.bookings import lifecycle, usage
 from bettercompute.services.capacity import off_sale, room
 from bettercompute.services.migration import losses
 from bettercompute.store import capacity
 from bettercompute.store.instances import EVERYTHING, Scope
 from tests.event_payloads import documented_events as documented_events  # noqa: PLC0414 - a fixture
-from tests.instances.gpu_fleet import HOUR_MS
+from tests.instances.gpu_fleet import HOUR_MS, GpuNode
 from tests.instances.gpu_fleet import fleet as fleet  # noqa: PLC0414 - a fixture
 from tests.unit.daemon.devices.devices_bench import FAULTS, G0, G1, G2, G3, PASSING, USABLE
 
@@ -257,6 +259,43 @@ async def test_a_lost_node_has_delivered_until_it_went_away(fleet):
     assert await hours(fleet) == {"acme": (9, 2)}
     [part] = (await fleet.get(booking)).allocations
     assert round(sums_of(part.delivery, part.devices, until_ms=part.ends_at_ms).delivered_ms / HOUR_MS) == 2
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "lost", "ended", "kept its disk"])
+async def test_the_downtime_of_a_reinstalled_node_is_not_delivered(fleet, meanwhile):
+    node = await fleet.add("g1")
+    booking = await fleet.becomes(await fleet.book(gpus=1, hours=20), "active")
+    await fleet.later(2 * HOUR_MS)
+    await fleet.connect(node, False)
+    await fleet.database.query("UPDATE node_sessions SET last_seen = compute_now()")
+    if meanwhile == "lost":
+        await fleet.ask(losses.declare, "g1", why="fire")
+    await fleet.later(5 * HOUR_MS)
+    if meanwhile == "ended":
+        await fleet.ask(lifecycle.end, booking.booking_id)
+    if meanwhile != "kept its disk":
+        await node.part.close()
+        node = fleet.nodes["g1"] = GpuNode("g1", fleet.now_ms)
+        await node.part.start(DaemonConfig())
+    node.session_id = "second"
+    await fleet.database.query("UPDATE node_sessions SET session_id = 'second'")
+    await fleet.connect(node, True)
+    await fleet.controller.reconcile()
+    await fleet.until(lambda: any(one.state != messages.ASSIGNMENT_STATE_WAITING for one in node.signed.assignments))
+    await fleet.becomes(booking, "ended" if meanwhile == "ended" else "active")
+    await fleet.later(3 * HOUR_MS)
+    expected = {"ended": (7, 2), "kept its disk": (10, 10)}.get(meanwhile, (10, 5))
+    assert await hours(fleet) == {"acme": expected}
+
+    if meanwhile == "nothing":  # neither a later outage nor a later time offline replaces the downtime
+        body = node.statement()
+        [device_id] = booking.allocations[0].devices
+        body.assignments[0].outages.add(device_id=device_id, from_ms=fleet.now_ms() - HOUR_MS)
+        await fleet.signs(body)
+        await fleet.connect(node, False)
+        await fleet.database.query("UPDATE node_sessions SET last_seen = compute_now()")
+        await fleet.later(HOUR_MS)
+        assert await hours(fleet) == {"acme": (11, 4)}
 
 
 async def test_a_nodes_cluster_is_not_sold_to_a_second_customer(fleet):

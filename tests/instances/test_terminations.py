@@ -7,6 +7,7 @@ import pytest
 from bettercompute.services import termination
 from bettercompute.services.backups import expiry
 from bettercompute.services.doctor.customers import check_paid_changes
+from bettercompute.services.migration import losses
 from bettercompute.store import customers, images
 from tests.instances.migrating_hosts import Hosts
 from tests.instances.shop import GIB, HOUR_MS, api_context, at, context, folder, shop, store  # noqa: F401 - fixtures
@@ -87,6 +88,21 @@ async def test_a_termination_ends_everything_that_the_account_holds(shop, networ
     assert not (await shop.ask("POST", f"{PATH}/terminate", who="web"))["terminating"]
     await shop.ask("POST", f"{PATH}/resume", who="web")
     await shop.ask("POST", "instances", {"name": "again", "plan": "small", "image": "demo"}, who="own")
+
+
+async def test_a_termination_ends_a_booking_whose_host_is_lost(shop, account, gpus):
+    node = await gpus.add("g1")
+    booking = SimpleNamespace(**await shop.ask("POST", "bookings", {"gpus": 1, "duration_ms": HOUR_MS}, who="own"))
+    await gpus.becomes(booking, "active")
+    await gpus.connect(node, False)
+    await gpus.ask(losses.declare, "g1", why="fire")
+    assert await held(shop) == {"bookings"}
+    await shop.ask("POST", f"{PATH}/terminate", who="web")
+    await shop.work()
+    assert not (await shop.ask("GET", PATH))["terminating"]
+    await gpus.connect(node, True)
+    await gpus.until(lambda: not node.gpus.slices)
+    await gpus.becomes(booking, "ended")
 
 
 async def test_a_volume_of_an_offline_host_blocks_no_other(shop, account, pool, monkeypatch):

@@ -200,7 +200,7 @@ def read_report(
             # Send the node the deleted assignment again.
             allocation = _with_stage(allocation, State.ENDING)
         if allocation is not None:
-            allocation = _with_delivery(allocation, status, now_ms=node.now_ms)
+            allocation = _with_delivery(allocation, status, node)
         if status.changed_at_ms > _changed_at_ms(allocation):
             # The node has a newer assignment, but sends its content only after it has received the database's version.
             is_over_on_both_sides = is_deleted and (allocation is None or allocation.stage is State.ENDED)
@@ -370,36 +370,64 @@ def _delete(allocation: Allocation, *, changed_at_ms: int) -> Allocation:
     return _with_stage(replace(allocation, entry=assignment), State.ENDED)
 
 
-def _with_delivery(allocation: Allocation, status: messages.AssignmentStatus, *, now_ms: int) -> Allocation:
+def _with_delivery(allocation: Allocation, status: messages.AssignmentStatus, node: Node) -> Allocation:
     """Apply the handover time and the outages of a status. A daemon of 0.2.0 reports only that it is active."""
     since_ms = allocation.delivery.handed_over_ms
     if since_ms is None and (status.handed_over_at_ms or status.state == _ACTIVE):
-        since_ms = max(min(status.handed_over_at_ms or now_ms, now_ms), allocation.starts_at_ms)
+        since_ms = max(min(status.handed_over_at_ms or node.now_ms, node.now_ms), allocation.starts_at_ms)
     reported_outages = (Outage(outage.device_id, outage.from_ms, outage.until_ms) for outage in status.outages)
     outages = tuple(outage for outage in reported_outages if outage.device_id in allocation.devices)
     # Keep the finished outages, in case the node has lost its records and reports none.
     finished_outages = tuple(outage for outage in allocation.outages if outage.device_id and outage.until_ms)
-    return replace(allocation, handed_over_at_ms=since_ms, outages=outages or finished_outages)
+    offline = [outage for outage in allocation.outages if not outage.device_id]
+    if _has_current_report(node):
+        offline = [kept for outage in offline if (kept := _after_return(outage, status, since_ms=since_ms or 0))]
+    # A reinstalled node does not know the outages from before its downtime.
+    down_since_ms = max((outage.from_ms for outage in offline), default=0)
+    forgotten = [
+        outage._replace(until_ms=outage.until_ms or down_since_ms)
+        for outage in allocation.outages
+        if outage.device_id and outage.from_ms < down_since_ms and outage not in outages
+    ]
+    merged = dict.fromkeys((*forgotten, *(outages or finished_outages), *offline))
+    return replace(allocation, handed_over_at_ms=since_ms, outages=tuple(merged))
+
+
+def _after_return(offline: Outage, status: messages.AssignmentStatus, *, since_ms: int) -> Outage | None:
+    """Return what remains of a node's time offline once it reports again. `since_ms` is the first handover.
+
+    None: the node has kept its record, and reports its real downtime itself. A node that has lost its record, as at a
+    reinstall, has delivered nothing until it hands the GPUs over again.
+    """
+    if offline.until_ms:
+        return offline
+    if not status.handed_over_at_ms:  # a daemon of 0.2.0 and an upgraded plain hold are active without that time
+        return None if status.state == _ACTIVE else offline
+    has_kept_record = status.handed_over_at_ms <= max(offline.from_ms, since_ms)
+    return None if has_kept_record else offline._replace(until_ms=status.handed_over_at_ms)
 
 
 def _track_offline_time(allocation: Allocation, node: Node) -> Allocation:
-    """Count nothing as delivered while the node is offline. It reports the real delivery when it returns."""
-    is_briefly_offline = node.session_id is None and not node.is_long_away
-    if allocation.stage is State.ENDED or allocation.is_plain_hold or is_briefly_offline:
+    """Count nothing as delivered while the node is offline. `_after_return` decides what it has really delivered."""
+    if allocation.stage is State.ENDED or allocation.is_plain_hold:
         return allocation
     if node.is_long_away:
         return _with_offline_outage(allocation, since_ms=node.away_since_ms)
-    # The node is connected, so drop the outage without a device id, which stood for its time offline.
-    return replace(allocation, outages=tuple(outage for outage in allocation.outages if outage.device_id))
+    if node.is_old and _has_current_report(node):  # a downgraded daemon will never report a status
+        return replace(allocation, outages=tuple(outage for outage in allocation.outages if not _is_offline(outage)))
+    return allocation
+
+
+def _is_offline(outage: Outage) -> bool:
+    """Return whether an outage stands for a time offline that the node has not accounted for yet."""
+    return not outage.device_id and not outage.until_ms
 
 
 def _with_offline_outage(allocation: Allocation, *, since_ms: int) -> Allocation:
     """Record the node's time offline as an outage with an empty device id, if the GPUs have been handed over."""
-    if allocation.delivery.handed_over_ms is None:
+    if allocation.delivery.handed_over_ms is None or any(map(_is_offline, allocation.outages)):
         return allocation
-    return replace(
-        allocation, outages=(*(outage for outage in allocation.outages if outage.device_id), Outage("", since_ms))
-    )
+    return replace(allocation, outages=(*allocation.outages, Outage("", since_ms)))
 
 
 def _with_undelivered_reason(allocation: Allocation) -> Allocation:

@@ -24,7 +24,7 @@ from bettercompute.capacity import gpus, locations, placement, topology
 from bettercompute.capacity.gpus import Device
 from bettercompute.capacity.locations import Location
 from bettercompute.capacity.placement import CAPABILITY, NO_DEVICES, NO_MEMORY, NO_VCPUS
-from bettercompute.capacity.room import CPUS_MAX, SIZE_BYTES_MAX, Host
+from bettercompute.capacity.room import CPUS_MAX, SIZE_BYTES_MAX, Host, Share
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
 from bettercompute.pki.identity import check_site
@@ -117,6 +117,16 @@ class BookingDemand:
     """For a repair: the locations of the nodes that the booking keeps."""
     replaced: tuple[Location, ...] = ()
     """For a repair: the locations of the nodes that it leaves."""
+    instance_shares: tuple[tuple[str, Share], ...] = ()
+    """For a repair: each node that has an instance of the booking, and what that instance takes there."""
+
+    def on(self, node_id: str) -> BookingDemand:
+        """Return the demand on one node, without the vCPUs and memory that the booking's instance already has there."""
+        share = dict(self.instance_shares).get(node_id)
+        if share is None:
+            return self
+        vcpus, memory_bytes = max(self.vcpus - share.vcpus, 0), max(self.memory_bytes - share.memory_bytes, 0)
+        return replace(self, vcpus=vcpus, memory_bytes=memory_bytes)
 
     @property
     def duration_ms(self) -> int:
@@ -150,6 +160,14 @@ class Hold(NamedTuple):
     whole_node: bool = False
 
 
+class LargestBooking(NamedTuple):
+    """The most that any one booking of a node takes, at any time."""
+
+    vcpus: int = 0
+    memory_bytes: int = 0
+    whole_node: bool = False
+
+
 class Pick(NamedTuple):
     """What a booking would get on one node."""
 
@@ -161,6 +179,8 @@ class Pick(NamedTuple):
     left: int
     """How many GPUs of the model stay free."""
     location: Location = locations.location_of("", {})
+    excludes_vms: bool = False
+    """A VM of this booking, or of another booking of the node, would be refused because of the other."""
 
     @property
     def device_ids(self) -> tuple[str, ...]:
@@ -169,8 +189,11 @@ class Pick(NamedTuple):
 
     @property
     def rank(self) -> tuple[int, int, str]:
-        """Return a key that sorts the best node first. Fuller nodes come first, to keep whole machines free."""
-        return self.doubtful, self.left, self.node_id
+        """Return a key that sorts the best node first. Fuller nodes come first, to keep whole machines free.
+
+        A node that `excludes_vms` counts as emptier than any other, because usable bookings matter more.
+        """
+        return self.doubtful, self.left + (MAX_DEVICES if self.excludes_vms else 0), self.node_id
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -363,7 +386,12 @@ def format_time(moment_ms: int) -> str:
     return moment.isoformat(timespec="milliseconds" if moment_ms % 1000 else "seconds").replace("+00:00", "Z")
 
 
-def choose(hosts: Iterable[Host], holds: Mapping[str, Sequence[Hold]], demand: BookingDemand) -> BookingOutcome:
+def choose(
+    hosts: Iterable[Host],
+    holds: Mapping[str, Sequence[Hold]],
+    demand: BookingDemand,
+    largest: Mapping[str, LargestBooking] | None = None,
+) -> BookingOutcome:
     """Choose a booking's nodes among the hosts in the caller's scope.
 
     `holds` maps node ids to their holds, and must include all holds that overlap the demand's time.
@@ -384,8 +412,9 @@ def choose(hosts: Iterable[Host], holds: Mapping[str, Sequence[Hold]], demand: B
         if isinstance(picks_or_reason, str):
             against.setdefault(picks_or_reason, []).append(host)
         else:
+            excludes_vms = _excludes_vms(host, (largest or {}).get(host.node_id, LargestBooking()), demand)
             for pick in picks_or_reason:
-                picks.setdefault(pick.model, []).append(pick)
+                picks.setdefault(pick.model, []).append(pick._replace(excludes_vms=excludes_vms))
     picks_per_model = [picks[model] for model in sorted(picks)]
     best = locations.choose_closest_nodes(
         picks_per_model, demand.nodes, may_split=demand.may_split, kept=demand.kept, replaced=demand.replaced
@@ -393,6 +422,19 @@ def choose(hosts: Iterable[Host], holds: Mapping[str, Sequence[Hold]], demand: B
     fits = len({pick.node_id for model_picks in picks.values() for pick in model_picks})
     chosen = sorted(best, key=lambda pick: pick.node_id)
     return BookingOutcome(demand=demand, models=models, chosen=chosen, fits=fits, against=against)
+
+
+def _excludes_vms(host: Host, largest: LargestBooking, demand: BookingDemand) -> bool:
+    """Return whether this booking and another one of the host could not both have a VM of their size.
+
+    Their times do not matter: a VM has no end date, so it must fit beside all other bookings of its host.
+    """
+    if not host.bookings:
+        return False
+    needed = demand.on(host.node_id)
+    vcpus, memory_bytes = _capacity_for_bookings(host)
+    is_too_small = needed.vcpus + largest.vcpus > vcpus or needed.memory_bytes + largest.memory_bytes > memory_bytes
+    return bool(demand.binding) or largest.whole_node or is_too_small
 
 
 def models_by_site(hosts: Iterable[Host]) -> dict[str, list[str]]:
@@ -501,7 +543,11 @@ def _why_unsuited(host: Host, demand: BookingDemand) -> str:
         return NO_DEVICES
     if host.terms.memory_factor > 1:  # the host overcommits its memory
         return placement.OVERCOMMITTED
-    return _why_incapable(host, demand) or _why_binding_fails(host, demand) or _why_too_small(host, demand)
+    return (
+        _why_incapable(host, demand)
+        or _why_binding_fails(host, demand)
+        or _why_too_small(host, demand.on(host.node_id))
+    )
 
 
 def _why_incapable(host: Host, demand: BookingDemand) -> str:
@@ -523,7 +569,8 @@ def _why_binding_fails(host: Host, demand: BookingDemand) -> str:
         return NO_CLUSTER
     if demand.binding == KUBERNETES and demand.owner is not None and not is_cluster_of(host.room, demand.owner):
         return OTHER_CLUSTER
-    if demand.binding == WHOLE_NODE and host.allocations:  # the allocations of its instances
+    own_instances = int(host.node_id in dict(demand.instance_shares))
+    if demand.binding == WHOLE_NODE and host.allocations > own_instances:
         return HAS_INSTANCES
     return ""
 
@@ -590,7 +637,8 @@ def _fit(host: Host, holds: Sequence[Hold], demand: BookingDemand, models: Seque
             picks.append(_pick(host, model, free, demand, just_ended=just_ended))
     if not picks:
         return NO_DEVICES
-    shortages = _times_short_of_capacity(host, overlapping, vcpus=demand.vcpus, memory_bytes=demand.memory_bytes)
+    needed = demand.on(host.node_id)
+    shortages = _times_short_of_capacity(host, overlapping, vcpus=needed.vcpus, memory_bytes=needed.memory_bytes)
     reasons = [why for _, _, why in shortages]
     return min(reasons) if reasons else picks
 

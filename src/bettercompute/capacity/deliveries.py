@@ -18,7 +18,7 @@ class Outage(NamedTuple):
     """A time in which a device was of no use, or in which nothing is known of it."""
 
     device_id: str
-    """Empty: all devices, because the node is offline. The node's next report replaces such an outage."""
+    """Empty: all devices, because the node is offline. Its next report replaces that, unless it was reinstalled."""
     from_ms: int
     until_ms: int = 0
     """0: it is ongoing."""

@@ -436,6 +436,7 @@ def _fit_without_preferences(host: Host, demand: Demand, models: Sequence[str]) 
     """Like `fit`, but without regard to the spread group and to preferences."""
     if demand.is_test and demand.node_id == host.node_id:
         host = replace(host, enabled=True)
+    host = host.for_instance_of(demand.booking_id)
     reason = why_unavailable(host) or _why_unsuited(host, demand)
     if reason:
         return reason
@@ -773,10 +774,22 @@ def _free_vcpus(host: Host, demand: Demand) -> int:
     return min(host.free.vcpus, host.processors)
 
 
+def _other_booking_remark(host: Host, demand: Demand) -> str:
+    """Return how to free the node of a booking's instance from another booking that has the whole node."""
+    others = host.booked_whole_by - {demand.booking_id}
+    if not demand.booking_id or not others:
+        return ""
+    way_out = f"`better-compute bookings repair {max(others)} --replace {host.node_id}` moves it"
+    return f" (another booking has all of {host.node_id}, now or later: {way_out})"
+
+
 def _reason_remark(reason: str, hosts: Sequence[Host], demand: Demand, free_word: str = "free") -> str:
     """Return a remark in brackets about the host that came nearest. Empty: the reason says it all."""
     if reason == LOCKED:
         return f" ({hosts[0].node_id} is {hosts[0].barred})"
+    if reason == BOOKED:
+        return _other_booking_remark(hosts[0], demand)
+    hosts = [host.for_instance_of(demand.booking_id) for host in hosts]
     if reason == MAC_ADDRESS:
         return f" ({demand.mac_address_limit})"
     if reason == OTHER_SITE:

@@ -176,6 +176,8 @@ class Host:
     """The CPU model that its guests get at their next boot. Empty: the host's own model."""
 
     # These are read only where GPUs matter.
+    booked_by_others: dict[str, Amounts] = field(default_factory=dict)
+    """By the booking of an instance that is being placed: what `booked` would be without that booking."""
     has_gpus: bool = False
     """It reports no devices, but its inventory lists GPUs. Only for messages: the inventory may come from a gateway."""
     is_old: bool = False
@@ -374,6 +376,11 @@ class Host:
             (free.disk_bytes < 0, f"{format_size(-free.disk_bytes)} of disk"),
         )
         return " and ".join(text for is_lacking, text in lacking if is_lacking)
+
+    def for_instance_of(self, booking_id: str) -> Host:
+        """Return the host as an instance of this booking sees it, for which the booking's own capacity is free."""
+        others = self.booked_by_others.get(booking_id)
+        return self if others is None else replace(self, booked=others)
 
     def emptied(self) -> Host:
         """Return the host as it would be if its instances took no memory, vCPUs or disk space."""

@@ -12,6 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
+from bettercompute.capacity.calendar import LargestBooking
 from bettercompute.capacity.room import (
     CAPACITY_SHORT,
     DEFAULT_TERMS,
@@ -263,13 +264,25 @@ async def _add_booked_peaks(queries: Queries, by_node: dict[str, Host], *, only_
         wanted_ids = [row["node_id"] for row in short]
     if not wanted_ids:
         return
-    for row in await queries.fetch("capacity.booked", node_ids=wanted_ids):
+    for row in await queries.fetch("capacity.booked", node_ids=wanted_ids, without=""):
         peak = Amounts(row["vcpus"], row["memory_bytes"])
         whole_host_bookers = frozenset(row["booked_whole_by"] or ())
         host = by_node[row["node_id"]]
         by_node[host.node_id] = replace(
             host, booked=peak, is_booked_whole=bool(whole_host_bookers), booked_whole_by=whole_host_bookers
         )
+
+
+async def peak_of_other_bookings(queries: Queries, *, node_id: str, booking_id: str) -> Amounts:
+    """Return the most that a node's bookings take at one time, without this booking."""
+    row = await queries.fetch_one("capacity.booked", node_ids=[node_id], without=booking_id)
+    return Amounts() if row is None else Amounts(row["vcpus"], row["memory_bytes"])
+
+
+async def largest_bookings(queries: Queries, *, node_ids: Sequence[str]) -> dict[str, LargestBooking]:
+    """Return the most that any one booking takes, for the nodes whose bookings take more than GPUs."""
+    rows = await queries.fetch("capacity.largest_bookings", node_ids=list(node_ids)) if node_ids else []
+    return {row["node_id"]: LargestBooking(row["vcpus"], row["memory_bytes"], row["whole_node"]) for row in rows}
 
 
 async def _add_pinned_cpus_and_huge_pages(queries: Queries, by_node: Mapping[str, Host]) -> None:

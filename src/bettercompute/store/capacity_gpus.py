@@ -244,14 +244,17 @@ async def drop_devices(transaction: Transaction, allocation_ids: Collection[str]
     await transaction.execute("capacity_gpus.drop_devices", allocation_ids=list(allocation_ids))
 
 
-async def lend_room(transaction: Transaction, node_id: str, shares: Mapping[str, Share]) -> None:
+async def lend_room(
+    transaction: Transaction, node_id: str, shares: Mapping[str, Share], *, only_these: bool = False
+) -> None:
     """Store what the instances inside a node's bookings use, so that this capacity is not counted twice.
 
-    `shares` has the use of all these instances, by booking id.
+    `shares` has the use of all these instances, by booking id. With `only_these`, other bookings stay as they are.
     """
     await transaction.execute(
         "capacity_gpus.lend_room",
         node_id=node_id,
+        only_these=only_these,
         booking_ids=list(shares),
         vcpus=[share.vcpus for share in shares.values()],
         memory_bytes=[share.memory_bytes for share in shares.values()],

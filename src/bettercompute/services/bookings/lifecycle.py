@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from bettercompute.billing import booking_limits, quotas
 from bettercompute.billing.quotas import Holding
-from bettercompute.capacity import assignments, locations
+from bettercompute.capacity import assignments, locations, placement
 from bettercompute.capacity import calendar as rules
 from bettercompute.capacity.booking_states import (
     DEVICE_FAULT,
@@ -30,6 +30,7 @@ from bettercompute.capacity.booking_states import (
 )
 from bettercompute.capacity.calendar import BookingDemand
 from bettercompute.capacity.locations import Location
+from bettercompute.capacity.room import Share
 from bettercompute.delivery import selectors
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
@@ -244,6 +245,7 @@ async def repair(
         owner=before.owner,
         kept=kept_locations,
         replaced=replaced_locations,
+        instance_shares=await _lock_instance_shares(transaction, before),
     )
     # First end the old allocations on nodes where the booking may stay, so that it can get their healthy GPUs again.
     staying = [allocation for allocation in to_replace if allocation.node_id in may_stay]
@@ -349,6 +351,19 @@ async def _split_locations(
     located = await sites.locate(transaction, booking.node_ids)
     replaced = tuple(located.pop(allocation.node_id) for allocation in to_replace if allocation.node_id in located)
     return replaced, tuple(located.values())
+
+
+async def _lock_instance_shares(transaction: Transaction, booking: Booking) -> tuple[tuple[str, Share], ...]:
+    """Lock the booking's present and former nodes, and return what its instance takes on each that has one."""
+    node_ids = sorted({allocation.node_id for allocation in booking.allocations})
+    await capacity.lock(transaction, node_ids=node_ids)
+    shares = {
+        node_id: placement.share_of(instance.entry)
+        for node_id in node_ids
+        for instance in await instances.of_booking(transaction, booking.booking_id, node_id=node_id)
+        if not instance.entry.left_over
+    }
+    return tuple(shares.items())
 
 
 def _nodes_to_stay_on(old: Sequence[Allocation], *, leave: Collection[str], named: Collection[str]) -> set[str]:

@@ -73,6 +73,8 @@ async def book(
     devices = {allocation_id: pick.devices for allocation_id, pick in picks.items()}
     # Assign the GPUs for the booking's period. Unlike `take=True`, this does not make it their current holder.
     await booked_gpus.assign(transaction, devices)
+    for node_id, share in demand.instance_shares:
+        await capacity_gpus.lend_room(transaction, node_id, {booking_id: share}, only_these=True)
     if demand.memory_bytes:
         await room.settle(transaction, list(node_ids.values()), with_gpus=False)
     await room.mark(transaction, list(node_ids.values()))
@@ -182,7 +184,8 @@ async def _holds(queries: Queries, hosts: Sequence[Host], from_ms: int, until_ms
 
 async def _choose(queries: Queries, hosts: Sequence[Host], demand: BookingDemand) -> BookingOutcome:
     holds = await _holds(queries, hosts, demand.starts_at_ms - calendar.CLEANING_MS, demand.ends_at_ms)
-    return calendar.choose(hosts, holds, demand)
+    largest = await capacity.largest_bookings(queries, node_ids=[host.node_id for host in hosts if host.bookings])
+    return calendar.choose(hosts, holds, demand, largest)
 
 
 async def _lock_best(transaction: Transaction, demand: BookingDemand) -> BookingOutcome:

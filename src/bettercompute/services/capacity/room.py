@@ -17,7 +17,7 @@ from typing import Final
 
 from bettercompute.capacity import placement
 from bettercompute.capacity.placement import Demand, Fit, Outcome
-from bettercompute.capacity.room import CAPACITY_SHORT, Host
+from bettercompute.capacity.room import CAPACITY_SHORT, Host, Share
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Bug
 from bettercompute.protocol import capabilities, gpu_models, messages
@@ -89,6 +89,7 @@ async def place(transaction: Transaction, demand: Demand, *, allocation_id: str)
     )
     if found.devices:
         await capacity_gpus.put_devices(transaction, {allocation_id: found.devices}, take=True)
+    await _lend_booked_capacity(transaction, found.node_id, demand, found.share)
     await settle(transaction, [found.node_id], with_gpus=False)
     await mark(transaction, [found.node_id])
     return Placed(
@@ -97,6 +98,23 @@ async def place(transaction: Transaction, demand: Demand, *, allocation_id: str)
         placement=found.share.placement,
         device_ids=tuple(device.device_id for device in found.devices),
     )
+
+
+async def _lend_booked_capacity(transaction: Transaction, node_id: str, demand: Demand, share: Share) -> None:
+    """Deduct an instance's share from what its booking reserves on the host, so that it is not counted twice."""
+    if demand.booking_id:
+        await capacity_gpus.lend_room(transaction, node_id, {demand.booking_id: share}, only_these=True)
+
+
+async def credit_own_booking(queries: Queries, hosts: Sequence[Host], demand: Demand) -> None:
+    """Fill in `Host.booked_by_others` for a booking's instance. Its demand names the booking's node, if one is free."""
+    if not demand.booking_id:
+        return
+    for host in hosts:
+        if host.node_id == demand.node_id:
+            host.booked_by_others[demand.booking_id] = await capacity.peak_of_other_bookings(
+                queries, node_id=host.node_id, booking_id=demand.booking_id
+            )
 
 
 async def list_hosts_with_most_memory(queries: Queries, demand: Demand) -> list[Host]:
@@ -176,10 +194,12 @@ async def resize(
         raise conflict(Code.WRONG_STATE, problem, fix, customer_fix=f"{ASK_PROVIDER} to recover it")
     if allocation is None or allocation.node_id != node_id:
         raise Bug(f"allocation {allocation_id} is resized, but it does not count on {node_id}")
+    await credit_own_booking(transaction, hosts, replace(demand, node_id=node_id))
     share = placement.refit(hosts[0], allocation.share, demand, before)
     reserved = share.covering(allocation.share) if may_run else share
     if reserved != allocation.share:
         await capacity.put_allocation(transaction, allocation_id=allocation_id, node_id=node_id, share=reserved)
+        await _lend_booked_capacity(transaction, node_id, demand, reserved)
         await settle(transaction, [node_id])
     return Placed(node_id=node_id, runtime=demand.runtime, placement=share.placement)
 
@@ -362,6 +382,7 @@ async def _candidates_for_demand(queries: Queries, demand: Demand) -> list[Host]
     hosts = await candidates(queries, named, scope=demand.scope, label_keys=demand.label_keys, with_gpus=with_gpus)
     if with_gpus:
         await add_sold_devices(queries, hosts)
+    await credit_own_booking(queries, hosts, demand)
     return hosts
 
 
@@ -386,6 +407,7 @@ async def _lock_best(transaction: Transaction, hosts: Sequence[Host], demand: De
         fresh = await capacity.hosts(transaction, node_ids=[node_id], label_keys=demand.label_keys)
         if demand.gpus:
             await add_sold_devices(transaction, fresh)
+        await credit_own_booking(transaction, fresh, demand)
         host = fresh[0] if locked else Host(node_id=node_id, enabled=False)
         found = placement.fit(host, demand, outcome.models)
         if isinstance(found, Fit):

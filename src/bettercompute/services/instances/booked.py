@@ -51,17 +51,14 @@ async def owner_in(queries: Queries, booking_id: str, *, asked: str, customer: s
 async def enter(transaction: Transaction, entry: messages.InstanceSpec, *, node_id: str | None) -> str:
     """Choose one of the booking's nodes for a new instance, and return its id.
 
-    The instance uses the capacity that is booked there. Its spec gets the GPUs only if the booking is already active.
+    Its spec gets the GPUs only if the booking is already active.
     """
     await room.mark(transaction, (await _get(transaction, entry.booking_id)).node_ids)
     # Read it again, because it may have changed before its hosts were locked.
     booking = await _get(transaction, entry.booking_id)
     for allocation in _usable_allocations(booking, node_id):
-        others = [other.entry for other in await instances.of_host(transaction, allocation.node_id, statuses=())]
-        has_instance_here = booking.booking_id in _usage_by_booking(others)
-        if not has_instance_here:
+        if not await instances.of_booking(transaction, booking.booking_id, node_id=allocation.node_id):
             await _check_passable(transaction, allocation)
-            await capacity_gpus.lend_room(transaction, allocation.node_id, _usage_by_booking([*others, entry]))
             is_active = allocation.state(booking.now_ms) is State.ACTIVE
             changes.give_gpus(entry, sorted(allocation.devices) if is_active else ())
             return allocation.node_id

@@ -583,6 +583,8 @@ async def _rehearsal(queries: Queries, demands: Sequence[Demand], *, scope: Sequ
     candidates = await room.candidates(queries, [], scope=scope, label_keys=label_keys, with_gpus=with_gpus)
     if with_gpus:
         await room.add_sold_devices(queries, candidates)
+    for demand in demands:
+        await room.credit_own_booking(queries, candidates, demand)
     return Rehearsal(candidates)
 
 

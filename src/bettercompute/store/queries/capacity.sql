@@ -239,6 +239,7 @@ SELECT i.name, a.used_memory_bytes
 
 -- name: capacity.booked
 -- other: read; the most that a node's bookings take at one time. One that ends makes room for one that starts then
+-- The booking `without` takes nothing.
 SELECT n.node_id, peak.*
   FROM unnest(:node_ids::text[]) AS n (node_id)
  CROSS JOIN LATERAL (
@@ -248,9 +249,20 @@ SELECT n.node_id, peak.*
                       sum(e.sign * a.memory_bytes) OVER so_far AS memory_bytes
                  FROM allocations a, LATERAL (VALUES (a.starts_at, 1), (a.ends_at, -1)) AS e (at, sign)
                 WHERE a.node_id = n.node_id AND a.booking_id IS NOT NULL AND a.state <> 'ended'
-                  AND (a.vcpus > 0 OR a.memory_bytes > 0 OR a.whole_node)
+                  AND (a.vcpus > 0 OR a.memory_bytes > 0 OR a.whole_node) AND a.booking_id <> :without
                WINDOW so_far AS (ORDER BY e.at)) sums) peak
  WHERE peak.vcpus IS NOT NULL;
+
+-- name: capacity.largest_bookings
+-- other: read; the most that any one booking of a node takes
+SELECT n.node_id, largest.*
+  FROM unnest(:node_ids::text[]) AS n (node_id)
+ CROSS JOIN LATERAL (
+       SELECT max(a.vcpus) AS vcpus, max(a.memory_bytes) AS memory_bytes, bool_or(a.whole_node) AS whole_node
+         FROM allocations a
+        WHERE a.node_id = n.node_id AND a.booking_id IS NOT NULL AND a.state <> 'ended'
+          AND (a.vcpus > 0 OR a.memory_bytes > 0 OR a.whole_node)) largest
+ WHERE largest.vcpus IS NOT NULL;
 
 -- name: capacity.short
 -- other: read

@@ -169,6 +169,7 @@ UPDATE allocations a
   LEFT JOIN unnest(:booking_ids::text[], :vcpus::integer[], :memory_bytes::bigint[])
             AS lent (booking_id, vcpus, memory_bytes) USING (booking_id)
  WHERE a.node_id = :node_id AND a.booking_id IS NOT NULL AND a.state <> 'ended' AND b.booking_id = a.booking_id
+   AND (lent.booking_id IS NOT NULL OR NOT :only_these::boolean)
    AND (a.vcpus <> greatest(b.vcpus - coalesce(lent.vcpus, 0), 0)
         OR a.memory_bytes <> greatest(b.memory_bytes - coalesce(lent.memory_bytes, 0), 0));
 

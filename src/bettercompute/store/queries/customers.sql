@@ -155,7 +155,7 @@ SELECT c.customer,
 -- other: read
 SELECT c.customer,
        (SELECT count(*) FROM instances WHERE owner = c.customer AND state <> 'deleted' AND part_of IS NULL) AS instances,
-       (SELECT count(*) FROM bookings WHERE owner = c.customer AND state <> 'ended') AS bookings,
+       (SELECT count(*) FROM bookings WHERE owner = c.customer AND (state <> 'ended' OR ends_at > compute_now())) AS bookings,
        (SELECT count(*) FROM images WHERE owner = c.customer AND owner <> '' AND backup_of IS NOT NULL) AS backups,
        (SELECT count(*) FROM images WHERE owner = c.customer AND owner <> '' AND backup_of IS NULL) AS images,
        (SELECT count(*) FROM machines WHERE tenant = c.customer AND tenant <> '') AS machines,
@@ -170,8 +170,8 @@ SELECT instance_id FROM instances
  WHERE owner = :name AND state <> 'deleted' AND part_of IS NULL AND state <> 'deleting' ORDER BY instance_id;
 
 -- name: customers.live_bookings
--- other: read under the row's lock
-SELECT booking_id FROM bookings WHERE owner = :name AND state <> 'ended' AND ends_at > compute_now()
+-- other: read under the row's lock; one whose host was declared lost is `ended`, but returns with its host
+SELECT booking_id FROM bookings WHERE owner = :name AND ends_at > compute_now()
  ORDER BY booking_id LIMIT :page_size;
 
 -- name: customers.expire_backups
