@@ -67,6 +67,17 @@ async def test_a_large_vm_follows_its_repaired_booking(shop, site, verb):
     assert (await free_gib(site, "h2"), await shortages(site)) == (24, [])
 
 
+async def test_a_cancelled_migration_gives_the_booking_its_capacity_back(shop, site):
+    booking = await book(site, node_ids=["h1"], **LARGE)
+    await create(site, booking, **LARGE)
+    await repair(site, booking, replace=["h1"])
+    await shop.ask("POST", "instances/train/move", {})
+    await shop.ask("POST", "instances/train/cancel")
+    await shop.work()
+    [host] = await capacity.hosts(shop.database, node_ids=["h2"])
+    assert (host.allocations, host.booked.memory_bytes) == (0, 40 * GIB)
+
+
 async def test_a_vm_that_follows_its_booking_takes_nothing_of_a_later_one(shop, site):
     booking = await book(site, node_ids=["h1"], **LARGE)
     await create(site, booking, **LARGE)
@@ -77,7 +88,7 @@ async def test_a_vm_that_follows_its_booking_takes_nothing_of_a_later_one(shop, 
 
 async def test_a_vm_grows_into_its_booking(shop, site):
     await create(site, await book(site, node_ids=["h1"], vcpus=4, memory_bytes=60 * GIB), vcpus=4, memory_bytes=GIB)
-    await shop.ask("PATCH", "instances/train", {"memory_bytes": 50 * GIB})
+    await shop.ask("PATCH", "instances/train", {"memory_bytes": 50 * GIB, "restart": True})
     assert (await free_gib(site, "h1"), await shortages(site)) == (4, [])
 
 

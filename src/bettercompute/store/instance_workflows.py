@@ -165,6 +165,12 @@ async def running_of_type(queries: Queries, workflow_type: str) -> list[Workflow
     return [from_row(row) for row in rows]
 
 
+async def arriving_on_booked_host(queries: Queries, node_id: str) -> list[str]:
+    """Return the ids of the instances that migrate to a host with bookings, and have no spec there yet."""
+    rows = await queries.fetch("instance_workflows.arriving", node_id=node_id)
+    return [row["subject"].removeprefix(_INSTANCE_PREFIX) for row in rows]
+
+
 async def of_caller(queries: Queries, name: str) -> list[Workflow]:
     """Return the running workflows that a token or user has asked for."""
     return [from_row(row) for row in await queries.fetch("instance_workflows.of_caller", name=name)]

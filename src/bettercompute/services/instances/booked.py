@@ -23,13 +23,14 @@ from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.services import specs
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import editing, guards
+from bettercompute.services.instances import editing, guards, metering
 from bettercompute.services.instances.booked_hosts import live_allocations
 from bettercompute.store import bookings, capacity, capacity_gpus, instance_workflows, instances
 from bettercompute.store.bookings import Booking
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.text.quoting import printable, shown
 from bettercompute.vms import changes, handover
+from bettercompute.vms.sections import Learned
 from bettercompute.workflows import sharing
 
 __all__ = ["enter", "follow", "owner_in"]
@@ -101,7 +102,8 @@ async def follow(
     `live` are the host's specs. `granted` (see `assignments.granted`) maps each booking id to the GPUs whose handover
     the node has confirmed, or to None while the node is about to take them back. The caller holds the host's lock.
     """
-    await capacity_gpus.lend_room(transaction, node_id, _usage_by_booking(live))
+    await _lend(transaction, node_id, live)
+    await _bill_unused_instances(transaction, live)
     specs_by_id = {spec.instance_id: spec for spec in live}
     served_booking_ids = set()
     # A migration or a recovery may bring a second instance of a booking here. The one that has the GPUs keeps them.
@@ -115,6 +117,31 @@ async def follow(
         if list(gpu_ids) != list(spec.device_ids):
             specs_by_id[spec.instance_id] = await _set_gpus(context, transaction, spec, gpu_ids, now_ms=now_ms)
     return list(specs_by_id.values())
+
+
+async def take_back_capacity(transaction: Transaction, node_id: str) -> None:
+    """Let a locked host's bookings reserve again what an instance had taken whose migration there is given up."""
+    await _lend(transaction, node_id, [one.entry for one in await instances.of_host(transaction, node_id, statuses=())])
+
+
+async def _lend(transaction: Transaction, node_id: str, host_specs: Sequence[messages.InstanceSpec]) -> None:
+    """Record what the instances of a host use of their bookings, including those that are migrating to it."""
+    arriving_ids = await instance_workflows.arriving_on_booked_host(transaction, node_id)
+    arriving = (
+        [instance.entry for instance in await instances.get_many(transaction, arriving_ids)] if arriving_ids else []
+    )
+    await capacity_gpus.lend_room(transaction, node_id, _usage_by_booking([*arriving, *host_specs]))
+
+
+async def _bill_unused_instances(transaction: Transaction, host_specs: Sequence[messages.InstanceSpec]) -> None:
+    """Begin to bill the instances that never started and whose booking is over, because they keep their capacity."""
+    for instance_id in await metering.find_unused_after_booking(transaction, host_specs):
+        instance = await instances.get(transaction, instance_id)
+        if instance is not None and instance.part_of is None:
+            item = Learned(
+                entry=instance.entry, reported=instance.reported, reason=instance.reason, message=instance.message
+            )
+            await metering.follow(transaction, [item], node_id=instance.node_id, before={instance_id: instance})
 
 
 async def _set_gpus(

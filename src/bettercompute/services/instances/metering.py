@@ -24,7 +24,17 @@ from bettercompute.billing.order_coverage import order_coverage_of
 from bettercompute.billing.tariff import gpu_model_name_for_meter
 from bettercompute.protocol import messages
 from bettercompute.services.network import uses
-from bettercompute.store import capacity_gpus, catalog, clusters, covers, instances, intervals, lost_tail, lost_time
+from bettercompute.store import (
+    bookings,
+    capacity_gpus,
+    catalog,
+    clusters,
+    covers,
+    instances,
+    intervals,
+    lost_tail,
+    lost_time,
+)
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Instance
 from bettercompute.store.intervals import Adopted, Change
@@ -79,6 +89,7 @@ async def follow(
     open_by_instance = await intervals.open_of(transaction, [item.entry.instance_id for item in items])
     waiting_for_cluster = await clusters.find_provisional_instance_ids(transaction, [item.entry for item in items])
     deliveries = await _find_deliveries(transaction, items, before, open_by_instance)
+    unused = await find_unused_after_booking(transaction, [item.entry for item in items])
     ended: list[Change] = []
     begun: list[Change] = []
     for item in items:
@@ -96,7 +107,10 @@ async def follow(
             if changes_cost:
                 adopted = Adopted(spec.instance_id, Kind.INSTANCE, spec.owner, spec.name, node_id, backdated_ms)
                 await intervals.doubt(transaction, adopted)
-        if not _is_billable(item, open_intervals) or spec.instance_id in waiting_for_cluster:
+        if (
+            not _is_billable(item, open_intervals, is_unused=spec.instance_id in unused)
+            or spec.instance_id in waiting_for_cluster
+        ):
             wanted_meters = set()  # end all its intervals, and begin none
         continuing_meters = wanted_meters & _meters_of_same_order(spec, open_intervals)
         ended += [
@@ -114,6 +128,18 @@ async def follow(
     await _update_order_references(transaction, items, before)
     ids_with_changed_intervals = {interval.resource_id for interval, _ in (*ended, *begun)}
     await _end_covers(transaction, items, before, metered=ids_with_changed_intervals)
+
+
+async def find_unused_after_booking(queries: Queries, specs: Sequence[messages.InstanceSpec]) -> list[str]:
+    """Return the ids of the instances that never started, and still wait for a booking whose time is over."""
+    waiting = [
+        spec
+        for spec in specs
+        if spec.booking_id and spec.state == messages.INSTANCE_STATE_STOPPED and not (spec.made or spec.suspended)
+    ]
+    found = await bookings.get_many(queries, {spec.booking_id for spec in waiting}) if waiting else []
+    over = {booking.booking_id for booking in found if booking.ends_at_ms <= booking.now_ms}
+    return [spec.instance_id for spec in waiting if spec.booking_id in over]
 
 
 async def mark_billing_unconfirmed(
@@ -192,10 +218,11 @@ def _backdated_to_ms(item: Learned, deliveries: _Deliveries, *, is_new: bool, is
     return spec.changed_at_ms if item.adopted else None
 
 
-def _is_billable(item: Learned, open_intervals: Sequence[Interval]) -> bool:
-    """Return whether an instance has been delivered and is not lost."""
+def _is_billable(item: Learned, open_intervals: Sequence[Interval], *, is_unused: bool) -> bool:
+    """Return whether an instance has been delivered and is not lost. `is_unused`: see `find_unused_after_booking`."""
+    is_kept_unused = is_unused and item.reported == messages.INSTANCE_STATE_STOPPED
     is_lost = state_of(wanted=item.entry.state, reported=item.reported) is State.LOST
-    return (bool(open_intervals) or _is_delivered(item)) and not is_lost
+    return (bool(open_intervals) or is_kept_unused or _is_delivered(item)) and not is_lost
 
 
 def _meters_of_same_order(spec: messages.InstanceSpec, open_intervals: Sequence[Interval]) -> set[Meter]:

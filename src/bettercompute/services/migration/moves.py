@@ -31,7 +31,7 @@ from bettercompute.services.backups import chains, copies
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.images import image_urls
-from bettercompute.services.instances import editing, guards, unreported, workflows
+from bettercompute.services.instances import booked, editing, guards, unreported, workflows
 from bettercompute.services.migration import pool_moves, relocation, restart_checks
 from bettercompute.services.migration.relocation import Destination
 from bettercompute.services.network import contests
@@ -624,6 +624,7 @@ class Move:
         allocation_id = self.data.target_allocation_id
         if not await instances.has_allocation(transaction, allocation_id):
             await room.set_state(transaction, allocation_id, "ended")
+            await booked.take_back_capacity(transaction, self.workflow.node_ids[1])
 
     async def enter(self, transaction: Transaction, phase: Phase, data: MoveData | None = None, **noted: Any) -> None:
         """Store the step, and the data if that has changed. `noted` overrides single fields of the data."""

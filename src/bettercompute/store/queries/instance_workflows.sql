@@ -67,6 +67,16 @@ SELECT w.workflow_id FROM workflows w
             AND i.allocation_id = w.data ->> 'allocation_id' AND i.state NOT IN ('deleting', 'deleted', 'lost'))
  ORDER BY w.workflow_id;
 
+-- name: instance_workflows.arriving
+-- other: read under the host's lock; the migrations that have reserved capacity on a host with bookings, but no spec yet
+SELECT w.subject
+  FROM workflows w
+ WHERE w.rollout_id IS NULL AND w.ended_at IS NULL AND w.state = 'running' AND w.type = 'move'
+   AND EXISTS (SELECT FROM allocations WHERE node_id = :node_id AND booking_id IS NOT NULL AND state <> 'ended')
+   AND EXISTS (SELECT FROM allocations a
+                WHERE a.allocation_id = w.data ->> 'target_allocation_id' AND a.node_id = :node_id AND a.state <> 'ended'
+                  AND NOT EXISTS (SELECT FROM instances i WHERE i.allocation_id = a.allocation_id) OFFSET 0);
+
 -- name: instance_workflows.delete_ended
 -- other: retention
 DELETE FROM workflows WHERE workflow_id = ANY (ARRAY (
