@@ -72,7 +72,7 @@ async def test_a_cancelled_migration_gives_the_booking_its_capacity_back(shop, s
     await create(site, booking, **LARGE)
     await repair(site, booking, replace=["h1"])
     await shop.ask("POST", "instances/train/move", {})
-    await shop.ask("POST", "instances/train/cancel")
+    await shop.ask("POST", "instances/train/move/cancel")
     await shop.work()
     [host] = await capacity.hosts(shop.database, node_ids=["h2"])
     assert (host.allocations, host.booked.memory_bytes) == (0, 40 * GIB)
