@@ -73,7 +73,9 @@ async def test_a_cancelled_migration_gives_the_booking_its_capacity_back(shop, s
     await repair(site, booking, replace=["h1"])
     await shop.ask("POST", "instances/train/move", {})
     await shop.ask("POST", "instances/train/move/cancel")
-    await shop.work()
+    for _ in range(3):
+        await site.obey()
+        await shop.work()
     [host] = await capacity.hosts(shop.database, node_ids=["h2"])
     assert (host.allocations, host.booked.memory_bytes) == (0, 40 * GIB)
 
@@ -132,5 +134,12 @@ async def test_the_vm_of_a_cancelled_booking_is_billed(shop, site):
     await create(site, booking)
     assert not (await site.left())["billed"]
     await shop.ask("POST", f"bookings/{booking['booking_id']}/end")
+    await site.obey()
+    assert (await site.left(also_ended=False))["billed"] == ["train"]
+
+
+async def test_a_vm_that_never_got_its_gpus_is_billed_from_the_end_of_its_booking(site):
+    await create(site, await book(site, in_days=1))
+    await site.later(3 * DAY_MS)
     await site.obey()
     assert (await site.left(also_ended=False))["billed"] == ["train"]

@@ -261,7 +261,7 @@ async def test_a_lost_node_has_delivered_until_it_went_away(fleet):
     assert round(sums_of(part.delivery, part.devices, until_ms=part.ends_at_ms).delivered_ms / HOUR_MS) == 2
 
 
-@pytest.mark.parametrize("meanwhile", ["nothing", "lost", "ended", "kept its disk"])
+@pytest.mark.parametrize("meanwhile", ["nothing", "lost", "ended", "repaired", "kept its disk"])
 async def test_the_downtime_of_a_reinstalled_node_is_not_delivered(fleet, meanwhile):
     node = await fleet.add("g1")
     booking = await fleet.becomes(await fleet.book(gpus=1, hours=20), "active")
@@ -273,12 +273,15 @@ async def test_the_downtime_of_a_reinstalled_node_is_not_delivered(fleet, meanwh
     await fleet.later(5 * HOUR_MS)
     if meanwhile == "ended":
         await fleet.ask(lifecycle.end, booking.booking_id)
+    if meanwhile == "repaired":
+        await fleet.add("g2")
+        await fleet.ask(lifecycle.repair, booking.booking_id)
     if meanwhile != "kept its disk":
         await node.part.close()
         node = fleet.nodes["g1"] = GpuNode("g1", fleet.now_ms)
         await node.part.start(DaemonConfig())
     node.session_id = "second"
-    await fleet.database.query("UPDATE node_sessions SET session_id = 'second'")
+    await fleet.database.query("UPDATE node_sessions SET session_id = 'second' WHERE node_id = 'g1'")
     await fleet.connect(node, True)
     await fleet.controller.reconcile()
     await fleet.until(lambda: any(one.state != messages.ASSIGNMENT_STATE_WAITING for one in node.signed.assignments))

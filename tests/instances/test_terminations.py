@@ -97,6 +97,7 @@ async def test_a_termination_ends_a_booking_whose_host_is_lost(shop, account, gp
     await gpus.connect(node, False)
     await gpus.ask(losses.declare, "g1", why="fire")
     assert await held(shop) == {"bookings"}
+    assert "bookings (1)" in await shop.refused("DELETE", PATH)
     await shop.ask("POST", f"{PATH}/terminate", who="web")
     await shop.work()
     assert not (await shop.ask("GET", PATH))["terminating"]
