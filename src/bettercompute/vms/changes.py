@@ -215,7 +215,9 @@ def rebuild(
     entry.password_ref = ""
     entry.boots_iso = False
     # A snapshot or a revert that keeps failing must not hold the rebuild up.
-    entry.revert_to_ms = entry.reverted_at_ms = 0
+    entry.revert_to_ms = 0
+    if not entry.HasField("pool"):  # a pooled disk may be half rolled back, which its host must undo
+        entry.reverted_at_ms = 0
     for snapshot in entry.snapshots:
         snapshot.deleted |= state is State.FAILED and not snapshot.taken
     entry.rebuilding, entry.rebuild_cancelled = True, False

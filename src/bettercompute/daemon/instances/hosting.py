@@ -58,6 +58,7 @@ CAPABILITIES: Final = (
     capabilities.INSTANCE_BOOT_ORDER,
     capabilities.INSTANCE_IMPORT,
     capabilities.INSTANCE_POOL_IMPORT,
+    capabilities.INSTANCE_REVERT_UNDO,
     capabilities.INSTANCE_BACKUP_CHAINS,
     capabilities.INSTANCE_ROOT_BACKUPS,
     capabilities.INSTANCE_DISK_GROWTH,

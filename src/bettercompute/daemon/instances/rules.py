@@ -632,10 +632,17 @@ def _step_of_down(situation: Situation, record: Record) -> Step | None:
         return Step.REST if record.rests and are_disks_unchanged else None
     if not record.rests:
         return Step.START if situation.prepared and not situation.fenced else Step.PREPARE
-    # A stopped instance normally gets its disks at its first start. Disks from a backup are made now, because the
-    # backup may be deleted before then, as happens after a cold migration.
-    needs_disks = (record.made or is_backup(record.entry.image)) and record.move.stage not in handover.BARRED
+    needs_disks = (record.made or _cannot_await_first_start(record.entry)) and record.move.stage not in handover.BARRED
     return Step.PREPARE if needs_disks and not (situation.prepared or record.shares_disks) else Step.REST
+
+
+def _cannot_await_first_start(spec: messages.InstanceSpec) -> bool:
+    """Return whether a stopped instance must get its disks now, because their source may be deleted before it starts.
+
+    That happens to a backup after a cold migration, and to the snapshot that undoes a volume's interrupted revert.
+    """
+    has_revert_to_undo = spec.HasField("pool") and spec.reverted_at_ms > 0 and not spec.left_over
+    return is_backup(spec.image) or has_revert_to_undo
 
 
 def _disk_settings(spec: messages.InstanceSpec) -> tuple[object, ...]:

@@ -23,12 +23,13 @@ from bettercompute.services.instances.drafts import System
 from bettercompute.services.instances.editing import Asker
 from bettercompute.services.migration import relocation
 from bettercompute.services.storage import instance_disks
+from bettercompute.services.storage.snapshots import check_host_undoes_reverts
 from bettercompute.store import audit
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.images import Image
 from bettercompute.store.instances import Instance
 from bettercompute.vms import changes, entries
-from bettercompute.vms.backups import backup_chains, backup_store, kept_guests
+from bettercompute.vms.backups import backup_chains, backup_store, kept_guests, snapshots
 from bettercompute.vms.guest import guest_options, withheld_user_data
 from bettercompute.vms.guest.guest_options import NO_OPTIONS, GuestOptions
 from bettercompute.vms.storage import pool_disks
@@ -84,6 +85,8 @@ async def rebuild(
         if hostname is not None:
             await _set_hostname(transaction, spec, held, hostname)
         _reinstall(spec, held, system, has_user_data=bool(user_data))
+        if snapshots.may_have_half_reverted_volume(spec):
+            await check_host_undoes_reverts(transaction, held)
         await guest_systems.drop_guessed_dhcp(transaction, spec, held)
         await guest_systems.check_host(transaction, spec, held)
         if ssh_keys or ssh_key_names or user_data:

@@ -12,8 +12,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from bettercompute.protocol import messages
-from bettercompute.protocol.statuses import Code, conflict
+from bettercompute.protocol import capabilities, messages
+from bettercompute.protocol.statuses import ASK_PROVIDER, Code, conflict
+from bettercompute.services.capacity import room
 from bettercompute.services.storage import agents, disks
 from bettercompute.store import instance_workflows, pools
 from bettercompute.store import pool_disks as stored_disks
@@ -25,7 +26,7 @@ from bettercompute.store.pool_snapshots import Snapshot
 from bettercompute.vms.backups import backup_chains, snapshots
 from bettercompute.vms.sections import Learned
 from bettercompute.vms.storage import pool_disks, pool_snapshots
-from bettercompute.vms.storage.pool_snapshots import BACKUP, attempt_of, subject_of
+from bettercompute.vms.storage.pool_snapshots import BACKUP, REVERT, attempt_of, subject_of
 from bettercompute.workflows.data import CopyingData
 
 __all__: list[str] = []
@@ -49,6 +50,14 @@ async def check_agent(queries: Queries, entry: messages.InstanceSpec) -> None:
         raise conflict(
             Code.HOST_OFFLINE, agents.describe_no_agent_connected(pool), "start bcd on one", for_customer=for_customer
         )
+
+
+async def check_host_undoes_reverts(queries: Queries, instance: Instance) -> None:
+    """Refuse a host that would give its guest a half-reverted volume, as bcd 0.5.0 does."""
+    if not await room.claims(queries, instance.node_id, capabilities.INSTANCE_REVERT_UNDO):
+        problem = f"a revert of a volume is unfinished, and the host of {instance.entry.name} is too old to undo it"
+        fix = f"upgrade the bcd of {instance.node_id}, or let a running revert end, or cancel a failed one"
+        raise conflict(Code.HOST_UNSUITABLE, problem, fix, customer_fix=f"let the revert end, or {ASK_PROVIDER}")
 
 
 async def sync_from_host_report(
@@ -88,10 +97,15 @@ async def delete_unless_used_by_backups(
     await _mark_deleted(transaction, [row for row in rows if subject_of(row.name) not in subjects])
 
 
+async def has_interrupted_revert(queries: Queries, disk_id: str) -> bool:
+    """Return whether a detached volume has left its instance before the host confirmed the end of a revert."""
+    return any(row.name.startswith(REVERT) and not row.deleted for row in await stored.of_disks(queries, [disk_id]))
+
+
 async def list_desired_snapshots(queries: Queries, disk: Disk) -> list[messages.StorageSnapshot]:
-    """Return a disk's desired snapshots, for its agent. A volume's snapshots are deleted when it is detached."""
+    """Return a disk's desired snapshots, for its agent."""
     return [
-        messages.StorageSnapshot(name=row.name, serial=row.serial, deleted=row.deleted or not disk.instance_id)
+        messages.StorageSnapshot(name=row.name, serial=row.serial, deleted=_is_unwanted(row, disk))
         for row in await stored.of_disks(queries, [disk.disk_id])
     ]
 
@@ -101,13 +115,17 @@ async def sync_from_agent_record(transaction: Transaction, disk: Disk, record: m
     live = {snapshot.name: snapshot.serial for snapshot in record.snapshots if not snapshot.deleted}
     rows = await stored.of_disks(transaction, [disk.disk_id])
     for row in rows:
-        is_unwanted = row.deleted or not disk.instance_id  # a detached volume keeps no snapshots
-        if is_unwanted and row.name not in live:
+        if _is_unwanted(row, disk) and row.name not in live:
             await stored.delete(transaction, row)
     known_names = {row.name for row in rows}
     for name, serial in live.items():
         if name not in known_names:
             await stored.insert(transaction, disk.disk_id, name, serial=serial)
+
+
+def _is_unwanted(row: Snapshot, disk: Disk) -> bool:
+    """Return whether a snapshot is to go. A detached volume keeps only those with which a host can undo a revert."""
+    return row.deleted or not (disk.instance_id or row.name.startswith(REVERT))
 
 
 async def _add(transaction: Transaction, spec: messages.InstanceSpec, name: str) -> None:

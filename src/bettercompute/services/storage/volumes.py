@@ -24,6 +24,7 @@ from bettercompute.services.images import images
 from bettercompute.services.instances import editing, labelling, rights, rows, shop_orders
 from bettercompute.services.instances.editing import Asker
 from bettercompute.services.storage import disks, volume_bills
+from bettercompute.services.storage.snapshots import check_host_undoes_reverts, has_interrupted_revert
 from bettercompute.store import catalog, customers, instances, pool_disks, pools
 from bettercompute.store import volumes as stored
 from bettercompute.store.customers import Customer
@@ -33,6 +34,7 @@ from bettercompute.store.volumes import Volume
 from bettercompute.text.quantities import format_size
 from bettercompute.text.quoting import shown
 from bettercompute.vms import changes, entries, labels
+from bettercompute.vms.backups import snapshots
 from bettercompute.vms.labels import UNLABELLED, LabelChange, TitleAndLabels
 from bettercompute.vms.states import State
 from bettercompute.vms.storage import volumes as rules
@@ -130,6 +132,9 @@ async def attach(
             spec, current.state, volume_id=volume.volume_id, disk_id=volume.disk_id, size_bytes=volume.size_bytes
         )
         rules.disk_of(spec, volume.volume_id).delete_with_instance = delete_with_instance
+        if await has_interrupted_revert(transaction, volume.disk_id):
+            await check_host_undoes_reverts(transaction, current)
+            snapshots.undo_interrupted_revert(spec)
         await pool_disks.change(transaction, [volume.disk_id], instance_id=spec.instance_id)
         await disks.attach(asker.context, transaction, spec, node_id=current.node_id, disk_ids=[volume.disk_id])
 
@@ -147,6 +152,8 @@ async def attach_as_root_disk(
     is_draft_outdated = locked.size_bytes != volume.size_bytes or locked.system_image != volume.system_image
     if is_draft_outdated:
         raise conflict(Code.CHANGED_MEANWHILE, f"volume {volume.name} has just been changed", "try again")
+    if await has_interrupted_revert(transaction, locked.disk_id):
+        snapshots.undo_interrupted_revert(entry)
     await pool_disks.change(transaction, [locked.disk_id], instance_id=entry.instance_id)
     await _bill_and_announce(asker, transaction, locked.volume_id, "attach")
     return messages.PoolDisk(

@@ -140,6 +140,19 @@ def cancel_revert(entry: messages.InstanceSpec, state: State, *, reason: str) ->
     entry.revert_to_ms = 0
 
 
+def undo_interrupted_revert(entry: messages.InstanceSpec) -> None:
+    """Have the host put back the attached volumes that the revert of a deleted instance has left half rolled back."""
+    if entry.revert_to_ms:  # a new `reverted_at_ms` would repeat that revert
+        problem = f"instance {entry.name} is returning to a snapshot"
+        raise conflict(Code.INSTANCE_BUSY, problem, "attach the volume when that has ended")
+    entry.reverted_at_ms = entry.changed_at_ms
+
+
+def may_have_half_reverted_volume(entry: messages.InstanceSpec) -> bool:
+    """Return whether a pooled volume may be in the middle of a rollback, which Ceph makes object by object."""
+    return entry.HasField("pool") and entry.reverted_at_ms > 0 and any(not volume.deleted for volume in entry.volumes)
+
+
 def drop_all(entry: messages.InstanceSpec) -> None:
     """Ask for the removal of every snapshot, because the root disk was replaced."""
     for snapshot in entry.snapshots:

@@ -190,6 +190,11 @@ class InstanceDisks:
             await self._host.ports.runtime.limit(plan)
         await self._instance.store(volumes_ms=spec.changed_at_ms)
 
+    async def unplugged(self, images: Sequence[PoolImage]) -> list[PoolImage]:
+        """Return those of the images that the running guest does not have yet."""
+        plugged = await self._pools.plugs.plugged(self._record.entry.allocation_id)
+        return [image for image in images if image.disk_id not in plugged]
+
     async def record_closed_images(self) -> None:
         """Record that the guest can have no other disks open than the spec's. Call it after the others are closed."""
         if set(self._record.held_disks) != (listed := pool_choice.allowed_disk_ids(self._record.entry)):

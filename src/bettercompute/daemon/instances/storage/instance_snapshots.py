@@ -58,6 +58,8 @@ class InstanceSnapshots:
         if pool_choice.disks_not_confirmed_filled(entry):  # as after a rebuild that has failed
             raise no_such_disk("")
         await self._disks.check_cluster_reachable()
+        if entry.reverted_at_ms and any([await self._undo_snapshot_of(image) for image in images]):
+            raise InstanceFailed("snapshot-failed", "a revert has left a disk half rolled back: see `instances show`")
         if not running:
             await self._pool_snapshots.load_firmware(entry, images[0])
         await progress("taking a snapshot", None)
@@ -84,6 +86,8 @@ class InstanceSnapshots:
                 await self._pool_snapshots.load_firmware(entry, images[0])
                 if entry.reverted_at_ms:
                     await self._revert_unless_done(entry, images)
+            elif entry.reverted_at_ms:
+                await self._undo_abandoned(await self._disks.unplugged(images[1:]))
             for snapshot in entry.snapshots:
                 if snapshot.deleted:
                     await self._pool_snapshots.drop_firmware(entry, images[0], snapshot.taken_at_ms)
@@ -96,6 +100,8 @@ class InstanceSnapshots:
         except InstanceFailed as failure:
             cancel_command = "revert --cancel" if entry.revert_to_ms else "snapshot --remove"
             fix = f"it is tried again, until `instances {cancel_command}` gives it up"
+            if entry.reverted_at_ms and not entry.revert_to_ms:
+                fix = "it is tried again, because an interrupted revert must be undone"
             reason = SNAPSHOT_LATE if failure.reason == SNAPSHOT_LATE else "snapshot-failed"
             raise InstanceFailed(reason, f"{failure.message}: {fix}") from None
 
@@ -164,7 +170,8 @@ class InstanceSnapshots:
 
         A note in the root image's metadata records the progress. During the revert, it names the snapshot that
         undoes the revert. Afterwards it contains `reverted_at_ms`. So after a failover, no host boots half-reverted
-        disks, or repeats a revert after the guest has run.
+        disks, or repeats a revert after the guest has run. A volume may outlive the root image, so it has its own note
+        while it may be half reverted.
         """
         root = images[0]
         done_note = str(spec.reverted_at_ms)
@@ -175,7 +182,10 @@ class InstanceSnapshots:
         unfinished_subject = pool_snapshots.subject_of(note)
         is_resuming = spec.revert_to_ms and unfinished_subject == undo_subject
         if unfinished_subject and not is_resuming:
-            await self._undo(note, images)
+            # A boot volume may bring the note from a deleted VM, whose other volumes may have been used since.
+            own_ids = {"", *(volume_id for snapshot in spec.snapshots for volume_id in snapshot.volume_ids)}
+            await self._undo(note, [image for image in images if image.volume_id in own_ids])
+        await self._undo_abandoned(images[1:], resumed=note if is_resuming else "")
         if not spec.revert_to_ms:  # the revert was cancelled
             return
         snapshot = next(snapshot for snapshot in spec.snapshots if snapshot.taken_at_ms == spec.revert_to_ms)
@@ -186,18 +196,32 @@ class InstanceSnapshots:
         # A resumed revert reuses its undo snapshot, because the disks may be half reverted by now.
         if not (undo_snapshot := pool_snapshots.last_attempt_on_all_disks(undo_subject, listed)):
             undo_snapshot, _ = await self._take(undo_subject, reverted_images, running=False)
-        await self._pool_snapshots.write_note(root, undo_snapshot)
         for image in reverted_images:
+            await self._pool_snapshots.write_note(image, undo_snapshot)
             await self._pool_snapshots.roll_back(image, target)
         await self._pool_snapshots.revert_firmware(spec, root)
         await self._disks.save_firmware()
-        await self._pool_snapshots.write_note(root, done_note)
+        for image in reversed(reverted_images):  # the root's note ends the revert, so it comes last
+            await self._pool_snapshots.write_note(image, done_note)
+
+    async def _undo_abandoned(self, volumes: Sequence[PoolImage], *, resumed: str = "") -> None:
+        """Put back each volume that a revert has left unfinished, unless its undo snapshot is `resumed`."""
+        for image in volumes:
+            if (name := await self._undo_snapshot_of(image)) and name != resumed:
+                await self._undo(name, [image])
+
+    async def _undo_snapshot_of(self, image: PoolImage) -> str:
+        """Return the snapshot that undoes an image's unfinished revert. Empty: it has no such revert."""
+        note = await self._pool_snapshots.note(image)
+        return note if pool_snapshots.subject_of(note) else ""
 
     async def _undo(self, name: str, images: Sequence[PoolImage]) -> None:
         for image, names in zip(images, await self._snapshot_sizes(images), strict=True):
             if name in names:
+                await self._pool_snapshots.write_note(image, name)  # this rollback can be interrupted too
                 await self._pool_snapshots.roll_back(image, name)
-        await self._pool_snapshots.write_note(images[0], "0")  # no revert is under way
+        for image in reversed(images):
+            await self._pool_snapshots.write_note(image, "0")  # no revert is under way
 
 
 def _is_withdrawn(subject: str, situation: Situation) -> bool:
