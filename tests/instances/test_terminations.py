@@ -381,3 +381,40 @@ async def test_a_customer_deletes_a_network_with_its_router_but_not_with_a_membe
     assert await held(shop) == {"networks", "routers", "reserved-addresses"}
     await shop.ask("DELETE", "private-networks/backend", who="own", cascade=True)
     assert await held(shop) == set()
+
+
+@pytest.mark.parametrize(
+    "calls",
+    [
+        "web:terminate admin:suspend",
+        "admin:suspend web:terminate",
+        "web:terminate admin:terminate admin:suspend",
+        "web:delete admin:suspend",
+        "web:delete admin:suspend web:suspend",
+    ],
+)
+@pytest.mark.parametrize("is_reopened", [True, False])
+async def test_backups_that_a_suspension_has_held_stay_a_week_after_its_end(shop, backup, calls, is_reopened):
+    for who, verb in (call.split(":") for call in calls.split()):
+        await (end_service(shop, 7, who) if verb == "delete" else shop.ask("POST", f"{PATH}/{verb}", who=who))
+    await settle(shop)
+    await shop.turn_to(at(10))
+    held_until = (await shop.ask("GET", PATH)).get("backups_expire_at")
+    answer = await shop.ask("POST", f"{PATH}/resume")
+    assert await is_kept(shop, backup)
+    assert (held_until, answer["backups_expire_at"][5:10]) == (None, "01-17")
+    await shop.turn_to(at(16))
+    assert await is_kept(shop, backup)
+    if is_reopened:
+        await shop.ask("POST", f"{PATH}/resume", who="web")
+    await shop.turn_to(at(18))
+    assert await is_kept(shop, backup) == is_reopened
+
+
+async def test_the_end_of_a_suspension_does_not_shorten_the_time_that_backups_are_kept(shop, backup):
+    await end_account(shop, 20, "web")
+    await settle(shop)
+    await shop.ask("POST", f"{PATH}/suspend")
+    await shop.ask("POST", f"{PATH}/resume")
+    await shop.turn_to(at(15))
+    assert await is_kept(shop, backup)

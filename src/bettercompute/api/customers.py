@@ -273,6 +273,7 @@ async def _shapes(queries: Queries, found: Sequence[Customer], caller: Principal
     suspended = [customer.name for customer in found if customer.state is CustomerState.SUSPENDED]
     still_running = await customers.not_off_of_each(queries, suspended, page_size=_STILL_RUNNING_LISTED_MAX)
     terminations = await termination.find_unfinished(queries, suspended) if suspended else {}
+    expiries_ms = await accounts.next_backup_expiries_ms(queries, found) if caller.is_staff else {}
     on_sale = await stored_catalog.plans(queries)
     prices = await catalog.prices(queries)
     shop_prefixes = await shop_orders.list_customer_name_prefixes(queries)
@@ -323,6 +324,7 @@ async def _shapes(queries: Queries, found: Sequence[Customer], caller: Principal
                 # The shop's id of the client who has this account, and whether the shop has terminated the account.
                 shop_client=customer.shop_client,
                 shop_terminated=customer.shop_terminated,
+                backups_expire_at=rfc3339(expiries_ms.get(customer.name)),
             )
         )
     return shapes

@@ -147,6 +147,11 @@ class CustomerShape(Model):
     """The shop's id of the client who has this account. May be empty."""
     shop_terminated: bool = False
     """Its shop has terminated it, and has not opened it again."""
+    backups_expire_at: Time | None = None
+    """When the next backups of its terminated VMs expire. Null: none do, or the provider's suspension holds them.
+
+    Only the provider's tokens get it.
+    """
 
 
 class LinkRequest(Body):

@@ -6,6 +6,8 @@ is the shop's term for one instance.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from bettercompute.billing.spending import SUSPENDER
 from bettercompute.store.database import Queries, Transaction
 
@@ -28,6 +30,17 @@ async def cancel_backup_expiry(transaction: Transaction, owner: str, *, also_of_
     `also_of_services`: also cancel the expiries that the termination of individual services has set.
     """
     await transaction.execute("shop_orders.keep_backups", owner=owner, also_of_services=also_of_services)
+
+
+async def postpone_backup_expiry(transaction: Transaction, owner: str, *, days: int) -> None:
+    """Let none of a customer's backups expire within `days` days."""
+    await transaction.execute("shop_orders.postpone_expiry", owner=owner, days=days)
+
+
+async def next_backup_expiries_ms(queries: Queries, owners: Sequence[str]) -> dict[str, int]:
+    """Return the earliest expiry of each of these customers that has expiring backups."""
+    rows = await queries.fetch("shop_orders.next_expiries", owners=list(owners))
+    return {row["owner"]: row["expires_at_ms"] for row in rows}
 
 
 async def list_with_expired_backups(queries: Queries, *, page_size: int, instance_id: str | None = None) -> list[str]:

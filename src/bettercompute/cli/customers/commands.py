@@ -395,6 +395,7 @@ def _show(customer: Mapping[str, Any], *, json: bool) -> None:
             "why": output.one_line(customer["why"]),
             "shop's client": output.one_line(customer.get("shop_client", "")),
             "terminating": customer.get("termination_message"),
+            "backups expire": dated(expiry) if (expiry := customer.get("backups_expire_at")) else None,
             "not off yet": ", ".join(customer["not_off"]),
             "plans": ", ".join(customer["plans"]) or "none",
             **{word_for(name): _quota_usage(customer, name) + no_limit_note[name] for name in customer["quotas"]},

@@ -40,6 +40,9 @@ _VERBS: Final = {"added": "add", "changed": "set", "suspended": "suspend", "resu
 TERMINATOR: Final = "termination/"
 """The prefix of the actor's name when staff terminate an account. Unlike a suspension, this lets its backups expire."""
 _AT_LIMIT: Final = "it has reached its spending limit"
+# The provider's suspension holds backups beyond their expiry. After it, people get this long to restore them or to
+# reopen the account.
+_BACKUP_GRACE_DAYS: Final = 7
 
 
 async def find(queries: Queries, name: str) -> Customer:
@@ -211,6 +214,8 @@ async def resume(
         # So lifting the shop's suspension also cancels the backup expiry of those instances.
         lifts_shop_suspension = is_shop or await _is_suspended_by_shop(transaction, before)
         await shop_orders.cancel_backup_expiry(transaction, name, also_of_services=lifts_shop_suspension)
+    if was_by_provider:
+        await shop_orders.postpone_backup_expiry(transaction, name, days=_BACKUP_GRACE_DAYS)
     if remaining_shop_suspender:  # the provider's suspension is lifted, and the shop's takes effect
         await context.record(transaction, actor=asked_by, action="customer.resume", target=f"customer/{name}", why=why)
         await _set_state(
@@ -229,6 +234,21 @@ async def resume(
         fix = f"run `better-compute customers set {name}` with a higher --spending-limit, or --no-suspend-at-limit"
         raise conflict(Code.SPENDING_LIMIT_REACHED, f"{name} is suspended because {_AT_LIMIT}", fix)
     return undoes_termination
+
+
+async def next_backup_expiries_ms(queries: Queries, found: Sequence[Customer]) -> dict[str, int]:
+    """Return when each customer's next backups expire, unless it has none that do or a suspension holds them."""
+    expiries_ms = await shop_orders.next_backup_expiries_ms(queries, [customer.name for customer in found])
+    return {
+        customer.name: expiries_ms[customer.name]
+        for customer in found
+        if customer.name in expiries_ms and not await _are_backups_held(queries, customer)
+    }
+
+
+async def _are_backups_held(queries: Queries, customer: Customer) -> bool:
+    """Apply the rule of the statement `shop_orders.expired` to one customer."""
+    return not customer.state_by.startswith(TERMINATOR) and await _is_suspended_by_provider(queries, customer)
 
 
 def shop_warnings(customer: Customer) -> list[str]:

@@ -28,6 +28,17 @@ SELECT e.instance_id FROM backup_expiries e
 DELETE FROM backup_expiries e USING instances i
  WHERE i.instance_id = e.instance_id AND i.owner = :owner AND (e.of_account OR :also_of_services::boolean);
 
+-- name: shop_orders.postpone_expiry
+-- other: when the provider lifts its suspension, under that customer's lock
+UPDATE backup_expiries e SET expires_at = greatest(e.expires_at, compute_now() + make_interval(days => :days::integer))
+  FROM instances i WHERE i.instance_id = e.instance_id AND i.owner = :owner;
+
+-- name: shop_orders.next_expiries
+-- other: read
+SELECT i.owner, to_ms(min(e.expires_at)) AS expires_at_ms FROM backup_expiries e JOIN instances i USING (instance_id)
+ WHERE i.owner = ANY (:owners::text[]) AND EXISTS (SELECT FROM images WHERE backup_of = e.instance_id)
+ GROUP BY i.owner;
+
 -- name: shop_orders.end_expiry
 -- other: with the removal of the backups, or with a transfer
 DELETE FROM backup_expiries WHERE instance_id = :instance_id;
