@@ -31,7 +31,7 @@ from bettercompute.services.network import floating_addresses, private_networks,
 from bettercompute.services.storage import volumes
 from bettercompute.services.workflow_types.work import RolloutRequest
 from bettercompute.store import bookings as stored_bookings
-from bettercompute.store import capacity, controller_runs, customers, instance_workflows, instances, intervals
+from bettercompute.store import capacity, controller_runs, customers, instance_workflows, instances, machines
 from bettercompute.store import clusters as stored_clusters
 from bettercompute.store import floating_addresses as stored_floating
 from bettercompute.store import images as stored_images
@@ -288,9 +288,8 @@ async def _end_booking(caller: Asker, transaction: Transaction, booking: Booking
 
 async def _wipe_machines(caller: Asker, transaction: Transaction, name: str) -> str:
     """Begin to wipe the machines that a customer rents, which ends their bill. Return the rollout, if there is one."""
-    if not (rented := await intervals.rentals(transaction, owner=name, after="", page_size=MACHINES_MAX)):
+    if not (names := await machines.list_to_take_back(transaction, tenant=name, page_size=MACHINES_MAX)):
         return ""
-    names = [rental.name for rental in rented]
     wipe = RolloutRequest(
         machines=MachineRequest(action=Action.WIPE, names=names, wipe_level=WipeLevel.CLEAR, interrupt=True),
         targets=Targets(node_ids=None),

@@ -270,6 +270,11 @@ async def summaries(queries: Queries, *, names: Sequence[str]) -> list[MachineSu
     return [MachineSummary(**_decoded(row)) for row in await queries.fetch("machines.listed", names=list(names))]
 
 
+async def list_to_take_back(queries: Queries, *, tenant: str, page_size: int) -> list[str]:
+    """Return the names of a tenant's machines, except those that are no longer billed and have a workflow under way."""
+    return [row["name"] for row in await queries.fetch("machines.to_take_back", tenant=tenant, page_size=page_size)]
+
+
 async def choose(
     queries: Queries,
     requirements: Sequence[Requirement],

@@ -54,6 +54,37 @@ async def test_terminating_an_account_wipes_its_machine_unless_it_returns_first(
     assert len(await rack.database.query("SELECT FROM intervals WHERE until IS NULL")) == pays
 
 
+async def terminate(rack):
+    async with rack.database.transaction() as transaction:
+        await accounts.add(rack.context, transaction, "a", plans=[], limits={}, asked_by="admin")
+        await termination.request(Asker(context=rack.context, name="admin"), transaction, "a", keep_backups_days=7)
+    await rack.play()
+
+
+async def test_terminating_again_repeats_a_wipe_that_has_failed(rack):
+    await rack.do("deploy", "m1", tenant="a")
+    rack.fails["disk.wipe"] = "erase-failed"
+    for tenant in ("a", ""):
+        await terminate(rack)
+        assert (await stored(rack)).tenant == tenant
+
+
+async def test_a_termination_wipes_a_machine_whose_deployment_has_failed(rack):
+    rack.fails["deploy.image"] = "write-failed"
+    await rack.do("deploy", "m1", tenant="a")
+    await terminate(rack)
+    assert (await stored(rack)).tenant == ""
+
+
+async def test_a_wipe_that_staff_have_begun_does_not_refuse_a_termination(rack):
+    await rack.do("deploy", "m1", tenant="a")
+    rack.fails["disk.wipe"] = "erase-failed"
+    await terminate(rack)
+    await rack.begin("wipe", "m1", interrupt=True, wipe_level=WipeLevel.CLEAR)
+    await terminate(rack)
+    assert (await stored(rack)).tenant == ""
+
+
 async def test_only_a_wipe_that_erases_all_disks_frees_a_machine(rack):
     machine = rack.machines["m1"]
     await rack.do("deploy", "m1", tenant="a")
