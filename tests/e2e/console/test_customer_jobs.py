@@ -1,5 +1,7 @@
 """Support explains a bill, credits an outage, manages volumes and networks and closes an account, in the console."""
 
+from urllib.parse import urljoin
+
 import pytest
 from playwright.sync_api import expect
 
@@ -171,3 +173,32 @@ def test_an_account_with_a_protected_vm_and_a_backup_is_closed(stack, page):
     submit(page, "Remove")
     expect(headline(page)).to_have_text("Customers")
     assert stack.client.get("/v1/customers?name=leaving")["items"] == []
+
+
+def test_a_suspended_account_with_only_backups_is_terminated_and_then_reopened_in_two_steps(stack, page):
+    token = stack.client.post("/v1/api-tokens", {"name": "web", "role": "shop", "customer_prefix": "web-"})["token"]
+    add_customer(stack, "web-1", reference="cloud-1")
+    running(stack, "gone", plan="small", owner="web-1")
+    stack.run("instances", "backup", "gone", "--name", "kept", "--over-quota", "--wait")
+    stack.run("instances", "delete", "gone", "--yes", "--wait")
+    stack.run("customers", "suspend", "web-1")
+    main = sign_in(page, stack, view="customers?name=web-1&tab=close-account").get_by_role("main")
+    expect(row(page, "Backups")).to_be_visible()
+    button(page, "Terminate…").click()
+    submit(page, "Terminate", {"Type web-1 to confirm": "web-1"})
+    expect(main).to_contain_text("Next backups expire")
+    expect(button(page, "Terminate…")).to_be_visible()
+
+    as_shop = {"authorization": f"Bearer {token}"}
+    assert page.request.post(urljoin(page.url, "/v1/customers/web-1/terminate"), headers=as_shop).ok
+    expect(main).to_contain_text("Its shop has terminated it too")
+    button(main, "Resume…").first.click()
+    dialog = page.get_by_role("dialog")
+    expect(dialog).to_contain_text("resume the account a second time")
+    expect(dialog).not_to_contain_text("start again")
+    submit(page, "Resume")
+    expect(main).to_contain_text("lift that in the shop")
+    button(main, "Resume…").first.click()
+    expect(dialog).to_contain_text("start again")
+    submit(page, "Resume")
+    expect(main).not_to_contain_text("Next backups expire")

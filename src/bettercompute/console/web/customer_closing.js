@@ -32,6 +32,10 @@ const readOwned = (noun, owner) => readAllPages(withQuery(`/v1/${noun}`, { owner
 /** Resuming does not end this suspension. @param {Values} account */
 const isSuspendedByLimit = ({ spending_percent, suspend_at_limit }) => spending_percent >= 100 && suspend_at_limit;
 
+/** Whether a shop's suspension lies beneath the staff's, and so outlasts one Resume. @param {Values} account */
+const isSuspendedByBoth = ({ warnings }) =>
+  warnings.some((/** @type {string} */ text) => isAboutShop(text) && text.includes(" too: "));
+
 /** @param {Values} account */
 export const suspensionButton = (account) =>
   account.state === "suspended"
@@ -120,8 +124,8 @@ const machinesLink = (tenant) =>
 
 /** @param {Values} account */
 export function closingView(account) {
-  const { state, terminating } = account, reading = readHoldings(account), holdings = reading.value;
-  const isSuspended = state === "suspended", holdsOnlyBackups = holdings?.every(({ kind }) => kind === "Backups");
+  const { state, terminating, backups_expire_at } = account, reading = readHoldings(account), holdings = reading.value;
+  const isSuspended = state === "suspended";
   return [
     panel(
       "Close the account",
@@ -141,7 +145,8 @@ export function closingView(account) {
           "Their billing ends. Backups are kept for some days, and a storage pool keeps deleted disks for one day. " +
           "The account remains, suspended.",
         terminating && badge("busy", "In progress"),
-        !terminating && isSuspended && holdsOnlyBackups ? badge("good", "Done") : buttonIfAllowed(
+        !terminating && backups_expire_at && badge("plain", `Next backups expire ${clock(backups_expire_at)}`),
+        !terminating && isSuspended && holdings?.length === 0 ? badge("good", "Done") : buttonIfAllowed(
           terminating ? "Terminate again…" : "Terminate…",
           ADMIN,
           () => terminationDialog(account),
@@ -204,6 +209,7 @@ function terminationNotices({ name, terminating, termination_message: message })
 /** @param {Values} account @param {"suspend" | "resume"} verb */
 function suspensionDialog(account, verb) {
   const { name, terminating } = account, values = { why: "" }, button = capitalized(verb);
+  const terminationContinues = isSuspendedByBoth(account) && account.shop_terminated;
   const resuming = () => [
     isSuspendedByLimit(account)
       ? notice(
@@ -211,8 +217,17 @@ function suspensionDialog(account, verb) {
         "Its spending limit keeps the account suspended.",
         buttonIfAllowed("Raise the limit…", ADMIN, () => spendingDialog(account)),
       )
-      : h("p", null, "The VMs that the suspension has stopped start again."),
-    terminating && h("p", null, "The termination stops. What it has deleted does not come back."),
+      : !isSuspendedByBoth(account) && h("p", null, "The VMs that the suspension has stopped start again."),
+    isSuspendedByBoth(account) && h("p", null, "This lifts only your own suspension. No VM starts."),
+    terminationContinues
+      ? notice(
+        "warn",
+        `The shop's termination ${
+          terminating ? "continues" : "stays in force"
+        }, and backups can expire after 7 days. ` +
+          "To stop that, resume the account a second time.",
+      )
+      : terminating && h("p", null, "The termination stops. What it has deleted does not come back."),
     shopWarnings(account),
   ];
   formDialog(`${button} ${titleOf(account)}`, {
