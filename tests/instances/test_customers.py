@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from bettercompute.services.instances import suspension
 from bettercompute.store import capacity, instances
 from bettercompute.workflows.backup_plans import Plan
@@ -215,6 +217,24 @@ async def test_a_link_is_good_once_and_not_for_long(shop):
     assert (await use(third)).status_code == 401
     shop.tokens["linked"] = (await use(await shop.ask("POST", "customers/acme/links"))).json()["token"]
     assert "is a customer's" in await shop.refused("POST", "instances", ORDER, who="linked")
+
+
+@pytest.mark.parametrize("keep_work", [False, True])
+async def test_revoking_an_admin_ends_only_its_own_links_and_their_sessions(shop, keep_work):
+    async def link_of(who):
+        link = await shop.ask("POST", "customers/acme/links", {"self_service": True}, who=who)
+        return {"code": link["url"].partition("#link=")[2]}
+
+    await shop.add_token("leaver", role="admin")
+    for who in ("leaver", "admin"):
+        session = await shop.http.post("/v1/sessions/link", json=await link_of(who))
+        shop.tokens[f"tab-of-{who}"] = session.json()["token"]
+    unused = await link_of("leaver")
+    await shop.ask("DELETE", "api-tokens/leaver", keep_work=keep_work)
+    names = ("tab-of-leaver", "tab-of-admin", "acme")
+    works = [(await shop.send("GET", "me", who=name)).is_success for name in names]
+    assert works == [False, True, True]
+    assert (await shop.http.post("/v1/sessions/link", json=unused)).status_code == 401
 
 
 async def test_a_link_names_its_person_to_the_session_and_in_the_audit_log(shop):

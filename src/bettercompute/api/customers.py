@@ -207,6 +207,7 @@ async def add_customer_link(
             asked_by=caller.name,
             ends_at_ms=caller.expires_at_ms,  # the link expires with the caller's token at the latest
             person=body.person,
+            ends_with_asker=caller.is_staff,
         )
         return _Expiry(expires_at_ms=expires_at_ms)
 

@@ -63,8 +63,12 @@ async def create(
     caller_id: str,
     name: str,
     details: Mapping[str, Any] | None = None,
+    ends_with: str | None = None,
 ) -> tuple[Session, str]:
-    """Create a session for an API token or a user, and return it with its secret. `details` go into the audit log."""
+    """Create a session for an API token or a user, and return it with its secret. `details` go into the audit log.
+
+    `ends_with` names the admin whose sign-in link opens it.
+    """
     secret = tokens.SESSION + context.world.ids.random_bytes(SECRET_BYTES).hex()
     session = await api_sessions.insert(
         transaction,
@@ -73,6 +77,7 @@ async def create(
         sha256=api_tokens.sha256_of(secret),
         lifetime_ms=LIFETIME_MS,
         person=context.person,
+        ends_with=ends_with,
     )
     await context.record(
         transaction, actor=name, action="session.begin", target=f"session/{session.session_id}", details=details

@@ -18,7 +18,16 @@ from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.services import owners
 from bettercompute.services.commands.cancel import withdraw_approval
 from bettercompute.services.context import ServiceContext
-from bettercompute.store import api_tokens, channels, commands, drains, instance_workflows, users, webhooks
+from bettercompute.store import (
+    api_sessions,
+    api_tokens,
+    channels,
+    commands,
+    drains,
+    instance_workflows,
+    users,
+    webhooks,
+)
 from bettercompute.store.api_tokens import DEFAULT_LOGINS, ApiToken, Login
 from bettercompute.store.database import Transaction
 from bettercompute.store.notifications import notify_after_commit
@@ -190,7 +199,7 @@ async def revoke(context: ServiceContext, *, name: str, revoked_by: str, keep_wo
     """Refuse this token from now on, cancel its queued work and unused join tokens, and pause its webhooks.
 
     With `keep_work`, the queued work, join tokens and webhooks stay.
-    The token's tunnels and drains end and its rollouts pause in either case.
+    In either case, its tunnels and drains end, its rollouts pause, and an admin's sign-in links and their sessions end.
     Revoking a shop's token also ends its customers' sign-in links and sessions, because a thief may have made some.
     Revoking a customer's token also revokes the tokens that it created with `ends_with_maker`.
     """
@@ -219,6 +228,7 @@ async def finish_revocation(
     cancelled_commands = join_tokens = cancelled_workflows = 0
     paused_webhooks: list[str] = []
     ended_drains = await drains.end_of_caller(transaction, name)
+    await api_sessions.end_links_of(transaction, name)
     # The controller cancels the workflows of a revoked caller, unless they are marked as kept.
     await instance_workflows.set_kept(transaction, name, kept=keep_work)
     if not keep_work:

@@ -9,6 +9,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import api_sessions, api_tokens, rollouts
 from bettercompute.services.api_tokens import RevokedToken
 from bettercompute.services.context import ServiceContext
+from bettercompute.store import api_sessions as stored_sessions
 from bettercompute.store import audit, drains, users
 from bettercompute.store.api_sessions import Session
 from bettercompute.store.database import Transaction
@@ -44,7 +45,7 @@ async def sign_in(
             )
         if (user.account, user.rights) != (account, rights):
             # Sessions use the user's current rights. End them, so that a stolen session cannot gain new rights.
-            await users.end_sessions(transaction, user.name)
+            await _end_sessions(transaction, user.name)
         await users.sign_in(transaction, name=user.name, account=account, rights=rights)
         has_lost_rights = not rights.includes(user.rights)
         stopped = await _stop_lasting_work(context, transaction, user.name) if has_lost_rights else {}
@@ -68,7 +69,7 @@ async def disqualify(context: ServiceContext, account: Account, refusal: Refused
         user = await users.lock_by_account(transaction, account)
         if user is None or user.revoked_at_ms is not None:
             return
-        await users.end_sessions(transaction, user.name)
+        await _end_sessions(transaction, user.name)
         await users.drop_rights(transaction, user.name)
         stopped = await _stop_lasting_work(context, transaction, user.name)
         entry = audit.NewEntry(
@@ -81,6 +82,12 @@ async def disqualify(context: ServiceContext, account: Account, refusal: Refused
             details={"former_role": user.rights.role, **stopped},
         )
         await audit.record(transaction, entry)
+
+
+async def _end_sessions(transaction: Transaction, name: str) -> None:
+    """End a user's own sessions, and those that it has opened in the portal as a customer."""
+    await users.end_sessions(transaction, name)
+    await stored_sessions.end_links_of(transaction, name)
 
 
 async def _stop_lasting_work(context: ServiceContext, transaction: Transaction, name: str) -> dict[str, list[str]]:
@@ -142,7 +149,7 @@ async def _shut_out_former_account(transaction: Transaction, user: User) -> str 
     If the former account was revoked, keep it as a revoked user under another name, and return that name. It may still
     exist at the issuer, so if it were forgotten, it could sign in as a new user.
     """
-    await users.end_sessions(transaction, user.name)
+    await _end_sessions(transaction, user.name)
     if user.account is None or user.revoked_at_ms is None:
         return None
     return await users.insert_former(

@@ -26,7 +26,14 @@ class Session:
 
 
 async def insert(
-    queries: Queries, *, session_id: str, token_id: str, sha256: bytes, lifetime_ms: int, person: str = ""
+    queries: Queries,
+    *,
+    session_id: str,
+    token_id: str,
+    sha256: bytes,
+    lifetime_ms: int,
+    person: str = "",
+    ends_with: str | None = None,
 ) -> Session:
     """Insert a session. It never outlives its API token."""
     [row] = await queries.fetch(
@@ -36,6 +43,7 @@ async def insert(
         sha256=sha256,
         lifetime_ms=lifetime_ms,
         person=person,
+        ends_with=ends_with,
     )
     return _session(row)
 
@@ -76,18 +84,32 @@ async def delete_expired(queries: Queries) -> int:
     return len(await queries.fetch("api_sessions.delete_expired"))
 
 
-async def add_link(queries: Queries, *, sha256: bytes, token_id: str, lifetime_ms: int, person: str = "") -> int:
+async def add_link(
+    queries: Queries, *, sha256: bytes, token_id: str, lifetime_ms: int, person: str = "", ends_with: str | None = None
+) -> int:
     """Store a link that begins one session of a token. Return when it expires."""
     [row] = await queries.fetch(
-        "api_sessions.add_link", sha256=sha256, token_id=token_id, lifetime_ms=lifetime_ms, person=person
+        "api_sessions.add_link",
+        sha256=sha256,
+        token_id=token_id,
+        lifetime_ms=lifetime_ms,
+        person=person,
+        ends_with=ends_with,
     )
     return int(row["expires_at_ms"])
 
 
-async def use_link(queries: Queries, *, sha256: bytes) -> tuple[str, str, str] | None:
-    """Consume a valid sign-in link. Return the id and the name of its token, and the person that it names."""
+async def use_link(queries: Queries, *, sha256: bytes) -> tuple[str, str, str, str | None] | None:
+    """Consume a valid sign-in link. Return the id and the name of its token, its person and its `ends_with`."""
     row = await queries.fetch_one("api_sessions.use_link", sha256=sha256)
-    return None if row is None else (row["token_id"], row["name"], row["person"])
+    return None if row is None else (row["token_id"], row["name"], row["person"], row["ends_with"])
+
+
+async def end_links_of(queries: Queries, admin: str) -> None:
+    """Delete the sign-in links that an admin's token or user has requested, and the sessions that they have opened."""
+    # Two statements, so that the second sees the session of a link that was used while the first waited for it.
+    await queries.execute("api_sessions.delete_links_of", admin=admin)
+    await queries.execute("api_sessions.delete_opened_by", admin=admin)
 
 
 def _session(row: Row) -> Session:

@@ -96,6 +96,25 @@ async def test_the_first_matching_group_gives_the_rights(browser, issuer, client
     assert (await browser.sign_in(groups=None)).is_success
 
 
+@pytest.mark.parametrize("loss", ["revocation", "demotion", "refusal"])
+async def test_an_admins_portal_sessions_and_links_end_with_its_rights(browser, clients, loss):
+    await browser.sign_in(groups=["root"])
+    await browser.client.post("/v1/customers", json={"name": "acme"})
+    links = [(await browser.client.post("/v1/customers/acme/links")).json() for _ in range(2)]
+    used, unused = [{"code": link["url"].partition("#link=")[2]} for link in links]
+    session = (await browser.client.post("/v1/sessions/link", json=used)).json()
+    tab = {"authorization": f"Bearer {session['token']}"}
+    await browser.sign_in(groups=["root"])
+    assert (await browser.client.get("/v1/me", headers=tab)).is_success
+    if loss == "revocation":
+        assert (await clients["admin"].post(f"{USER}/revoke", json={})).is_success
+        assert (await clients["admin"].post(f"{USER}/restore", json={})).is_success
+    else:
+        await browser.sign_in(groups=["staff" if loss == "demotion" else "sales"])
+    assert (await browser.client.get("/v1/me", headers=tab)).status_code == 401
+    assert (await browser.client.post("/v1/sessions/link", json=unused)).status_code == 401
+
+
 async def test_a_wrong_id_token_or_code_gives_no_session(browser, issuer, database):
     for claims, says in (
         ({"aud": "another"}, "audience"),

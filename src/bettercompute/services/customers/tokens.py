@@ -110,11 +110,13 @@ async def add_link(
     asked_by: str,
     ends_at_ms: int | None = None,
     person: str = "",
+    ends_with_asker: bool = False,
 ) -> int:
     """Store a link with the code `link_code(secret)`, and return when it expires.
 
     Its session has the rights of a token whose secret nobody knows. Revoking that token ends all such sessions.
     The link expires by `ends_at_ms`, the end of the token or session that asks for it.
+    With `ends_with_asker`, revoking `asked_by` ends the link and its session.
     """
     await accounts.find(transaction, owner)  # refuses an unknown customer
     await owners.hold(transaction, owner)  # locks its row
@@ -143,7 +145,12 @@ async def add_link(
         lifetime_ms = min(lifetime_ms, await _left_ms(transaction, ends_at_ms))
     sha256 = stored_tokens.sha256_of(link_code(secret))
     return await stored_sessions.add_link(
-        transaction, sha256=sha256, token_id=token.token_id, lifetime_ms=lifetime_ms, person=person
+        transaction,
+        sha256=sha256,
+        token_id=token.token_id,
+        lifetime_ms=lifetime_ms,
+        person=person,
+        ends_with=asked_by if ends_with_asker else None,
     )
 
 
@@ -159,9 +166,11 @@ async def use_link(context: ServiceContext, transaction: Transaction, code: str)
         raise refuse(
             Reason.UNAUTHENTICATED, "this link was used already, or has expired: get a new one where it came from"
         )
-    token_id, name, person = found
+    token_id, name, person, ends_with = found
     context = replace(context, person=person)
-    return await api_sessions.create(context, transaction, caller_id=token_id, name=name, details={"link": True})
+    return await api_sessions.create(
+        context, transaction, caller_id=token_id, name=name, details={"link": True}, ends_with=ends_with
+    )
 
 
 def display_name(name: str, *, owner: str, person: str = "") -> str:

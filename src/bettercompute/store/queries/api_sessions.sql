@@ -3,8 +3,8 @@
 -- name: api_sessions.insert
 -- other: somebody signs in
 WITH inserted AS (
-  INSERT INTO api_sessions (session_id, token_id, user_name, sha256, person, expires_at)
-  SELECT :session_id, CASE WHEN u.name IS NULL THEN c.caller_id END, u.name, :sha256, :person,
+  INSERT INTO api_sessions (session_id, token_id, user_name, sha256, person, ends_with, expires_at)
+  SELECT :session_id, CASE WHEN u.name IS NULL THEN c.caller_id END, u.name, :sha256, :person, :ends_with,
          least(c.expires_at, compute_now() + ms(:lifetime_ms))
     FROM callers c LEFT JOIN users u ON u.name = c.name WHERE c.caller_id = :token_id
   RETURNING session_id, person, created_at, expires_at)
@@ -43,12 +43,21 @@ DELETE FROM api_sessions WHERE expires_at < compute_now() RETURNING session_id;
 -- other: an admin's request, which also clears the links that nobody has used
 WITH cleared AS (DELETE FROM sign_in_links WHERE sha256 = ANY (ARRAY (
   SELECT sha256 FROM sign_in_links WHERE expires_at < compute_now() ORDER BY sha256 FOR UPDATE SKIP LOCKED)))
-INSERT INTO sign_in_links (sha256, token_id, person, expires_at)
-VALUES (:sha256, :token_id, :person, compute_now() + ms(:lifetime_ms))
+INSERT INTO sign_in_links (sha256, token_id, person, ends_with, expires_at)
+VALUES (:sha256, :token_id, :person, :ends_with, compute_now() + ms(:lifetime_ms))
 RETURNING to_ms(expires_at) AS expires_at_ms;
 
 -- name: api_sessions.use_link
--- other: of two requests, one gets the row
+-- other: of two requests, one gets the row; the link may have been stored while its admin was being revoked
 DELETE FROM sign_in_links l USING api_tokens t
  WHERE l.sha256 = :sha256 AND l.expires_at > compute_now() AND t.token_id = l.token_id AND t.revoked_at IS NULL
-RETURNING t.token_id, t.name, l.person;
+   AND still_allowed(l.ends_with, NULL)
+RETURNING t.token_id, t.name, l.person, l.ends_with;
+
+-- name: api_sessions.delete_links_of
+-- other: the admin was revoked, or has other rights now
+DELETE FROM sign_in_links WHERE ends_with = :admin;
+
+-- name: api_sessions.delete_opened_by
+-- other: the admin was revoked, or has other rights now
+DELETE FROM api_sessions WHERE ends_with = :admin;
