@@ -78,7 +78,7 @@ SELECT m.name
 -- name: machines.to_take_back
 -- other: read; a machine whose rental has ended keeps its tenant until a wipe succeeds, and one may be under way
 SELECT m.name FROM machines m
- WHERE m.tenant = :tenant
+ WHERE m.tenant = :tenant AND m.tenant <> ''
    AND (EXISTS (SELECT FROM intervals i WHERE i.kind = 'machine' AND i.resource_id = m.name AND i.until IS NULL)
         OR NOT EXISTS (SELECT FROM workflows w WHERE w.subject = m.name AND w.agent_id IS NOT NULL AND w.ended_at IS NULL))
  ORDER BY m.name LIMIT :page_size;
