@@ -127,11 +127,31 @@ def _copy(
     if command["result"] is not None and not has_streams(command):
         write(tail.data)
         return "the script did not run to its end, so only the last 64 KiB of its output are kept, in one stream"
-    # The tail is the whole stream, and there is no doubt about its signature: no download is needed.
+    # A short stream needs no download, unless its result is unverified. The API refuses to download such a result:
+    # the user then still gets the tail, but with that refusal as a problem, so it does not pass for the whole output.
     if not tail.dropped_bytes and command.get("attestation") not in _UNVERIFIED:
         write(tail.data)
         return ""
     return _download_with_retries(connect(), command, name, write, tail=tail.data, waits_for_node=waits_for_node)
+
+
+class _Stall:
+    """The state of a download's retries since data last arrived."""
+
+    def __init__(self) -> None:
+        self.was_node_offline = False
+        self.retry_s = RETRY_S_MIN
+        self.deadline_s = time.monotonic() + RESTART_S
+
+    def extend_deadline(self) -> None:
+        """Allow more time, unless the node was offline: one that only keeps reconnecting would be polled for ever."""
+        if not self.was_node_offline:
+            self.deadline_s = time.monotonic() + RESTART_S
+
+    def back_off(self) -> None:
+        """Sleep, and double the next delay."""
+        time.sleep(self.retry_s)
+        self.retry_s = min(2 * self.retry_s, RETRY_S_MAX)
 
 
 def _download_with_retries(
@@ -150,52 +170,45 @@ def _download_with_retries(
     offset = 0
     why_partial = ""  # set once the API has said that only a part of the stream was kept
     has_noted_slow_link = False
-    # These three start afresh whenever data arrives.
-    was_offline = False
-    retry_s = RETRY_S_MIN
-    deadline_s = time.monotonic() + RESTART_S
+    stall = _Stall()
     while True:
         try:
             for data in _download(client, command["id"], name, from_offset=offset, accepts_partial=bool(why_partial)):
                 write(data)
                 offset += len(data)
-                was_offline = False
-                retry_s = RETRY_S_MIN
-                deadline_s = time.monotonic() + RESTART_S
+                stall = _Stall()
         except BetterComputeError as error:
-            # The API refuses a stream of which the node kept only a part, until the request accepts a partial one.
+            is_offline = error.reason == "node-away"
+            # Wait for an offline node only if the caller asks for that, or if the download has already begun.
+            may_wait = isinstance(error, Unavailable) and (not is_offline or waits_for_node or offset > 0)
             if isinstance(error, Refused) and error.reason == Reason.CONFLICT and not why_partial and not offset:
+                # The API refuses a stream of which the node kept only a part. Ask again, and accept that part.
                 why_partial = error.message
-                continue
-            # The node is still sending. Request again at once.
-            if error.reason == OUTPUT_IN_TRANSIT:
+            elif error.reason == OUTPUT_IN_TRANSIT:
+                # The node is still sending. Ask again at once.
                 if not has_noted_slow_link:
                     output.note(f"{command['node_id']}: its link is slow: waiting for the rest of {name}")
                 has_noted_slow_link = True
-                # Extend the deadline, unless the node was offline since the last data. Otherwise a node that keeps
-                # reconnecting and never sends would be polled for ever.
-                if not was_offline:
-                    deadline_s = time.monotonic() + RESTART_S
-                continue
-            is_offline = error.reason == "node-away"
-            was_offline = was_offline or is_offline
-            # Wait for an offline node only if the caller asks for that, or if the download has already begun.
-            should_retry = isinstance(error, Unavailable) and (not is_offline or waits_for_node or offset > 0)
-            if should_retry and time.monotonic() < deadline_s:
-                if retry_s == _NOTE_AT_RETRY_S:
+                stall.extend_deadline()
+            elif may_wait and time.monotonic() < stall.deadline_s:
+                # The API or the node is unavailable. Ask again after a delay.
+                stall.was_node_offline |= is_offline
+                if stall.retry_s == _NOTE_AT_RETRY_S:
                     output.note(f"{command['node_id']}: waiting up to {RESTART_S:g} s: {error.message}")
-                time.sleep(retry_s)
-                retry_s = min(2 * retry_s, RETRY_S_MAX)
-                continue
-            if not offset:
-                write(tail)
-            available_part = f"the first {offset:,} bytes" if offset else "the last 64 KiB"
-            return f"only {available_part} of {name} could be had: {_explain(error)}"
-        return why_partial
+                stall.back_off()
+            else:
+                if not offset:
+                    write(tail)
+                available_part = f"the first {offset:,} bytes" if offset else "the last 64 KiB"
+                return f"only {available_part} of {name} could be had: {_explain(error)}"
+        else:
+            return why_partial
 
 
 def _explain(error: BetterComputeError) -> str:
-    if error.reason == "http":  # a bare HTTP error, as from an older API without the download route
+    """Return why a download has failed, as the end of the sentence "only ... of stdout could be had"."""
+    # A bare HTTP error comes from an older API without the download route. It keeps no more output than the tail.
+    if error.reason == "http":
         return "this control plane keeps no more: upgrade it, or use `better-compute exec`"
     if isinstance(error, Unavailable):
         return f"{error.message}, with `better-compute commands output`"

@@ -1,10 +1,10 @@
 """Assess a host as a newly started daemon would, read-only, so that it is safe beside running instances.
 
-`capacity check` also depends on what the daemon remembers, and on guests that it boots. A survey depends on nothing but
-the hardware's answers, so a replay must come to the same verdicts.
-
 A *recording* holds the answers of a real host, so that tests can *replay* them without the hardware. The *tape* stores
 or replays these answers. The *verdicts* are what the daemon concludes from them.
+
+A survey depends on nothing but the hardware's answers, so a replay must come to the same verdicts. In that it differs
+from the command `better-compute capacity check`, which also uses what the daemon remembers, and boots guests.
 """
 
 from __future__ import annotations
@@ -62,7 +62,9 @@ async def survey(host: HostRoot, tape: QueryRecorder | None = None) -> Recording
         try:
             with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
                 async with asyncio.timeout(_SURVEY_S):
-                    # `root` reads through the tape. With `only_kept`, a live survey sees only what its replay will see.
+                    # `root` reads through `step.tape`, which `step.running()` has put into a context variable.
+                    # With `only_kept` it returns each answer as the tape keeps it, without private data, so a live
+                    # survey sees only what its replay will see.
                     # Files that the daemon opens directly bypass the tape, so `root.folder` gets copies of them.
                     root = replace(recording_host_root(host, only_kept=True), folder=Path(folder))
                     await run_blocking(partial(_copy_device_files, host, root, step.tape))
@@ -89,10 +91,12 @@ async def _add_verdicts(root: HostRoot, verdicts: dict[str, Any]) -> None:
         stack.push_async_callback(driver.close)
         devices = await driver.look()
         health = Health(ports, driver)
+        # A device's `no_passthrough` is a sentence with the reason. The verdict says only whether there is a reason.
         verdicts["devices"] = [
             message_to_full_dict(device) | {"no_passthrough": bool(device.no_passthrough)} for device in devices
         ]
         addresses = sorted(set(map(address_of, devices)))
+        # `in_guests` says whether guests could be given these GPUs. No guest is started for it.
         verdicts["in_guests"] = await run_blocking(partial(_passthrough_verdicts, root, addresses))
         verdicts["health"] = {}
         for address, reading in (await health.check(addresses)).items():

@@ -1,11 +1,14 @@
 """The time of a database session, protected against jumps of the server's clock.
 
-`compute_now()` normally returns the server's clock. Each client also reports its host's time to its session every few
-seconds (`clock.keep`). If the two clocks differ by more than 30 s, the session uses the one that is closer to the
-newest lease renewal of any gateway. Between two reports, the time of a session advances by at most 20 s. So a clock
-that jumps expires nothing early and dates nothing wrongly.
+The SQL function `compute_now()` normally returns the server's clock. Each client also reports its host's time to its
+session every few seconds (`keep`). It takes that time from `SteadyTime`, which hides jumps of the host's own clock.
 
-A gateway may write to the database only while it holds a *lease*, which it renews every few seconds.
+A gateway may write to the database only while it holds a *lease*, which it renews every few seconds. So the newest
+renewal of any gateway is normally only seconds old, and a clock that is far from it has jumped. If the server's and the
+host's clocks differ by more than 30 s, the session therefore uses the one that is closer to that renewal.
+
+Between two reports, the time of a session advances by at most 20 s. So a clock that jumps expires nothing early and
+dates nothing wrongly.
 """
 
 from __future__ import annotations
@@ -17,9 +20,11 @@ from bettercompute.protocol.statuses import Reason
 from bettercompute.store.statements import statements
 from bettercompute.world import Clock
 
-# The interval between reports. It must stay below 20 s - 12 s = 8 s. A hung gateway must be refused 12 s after its last
-# renewal (a lease of 15 s less a reserve of 3 s). Session time stops 20 s after the last report, so it reaches that
-# deadline only if the report was less than 8 s old at the renewal.
+# The interval between reports. Two limits that are set elsewhere bound it:
+# - The database must refuse a hung gateway 12 s after its last renewal: the lease lasts 15 s (`LEASE_LIFETIME_MS` in
+#   leases.py), and a write needs 3 s of it left (migration 0002).
+# - A session's time stops 20 s after its last report (`compute_now()`, migration 0021).
+# That time reaches the 12 s only if the report was less than 8 s old at the renewal. So keep the interval below 8 s.
 REPORT_EVERY_MS = 5_000
 # The longest round trip of a report. After a slower one, it is unclear when the server read its clock.
 ANSWER_MS = 10_000

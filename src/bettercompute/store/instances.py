@@ -98,6 +98,10 @@ class Instance:
     reported: int
     """The state that its host has reported, as the number of the protocol's enum."""
     state: State
+    """Derived from the spec and `reported`. It is `starting` or `stopping` while the host applies any change.
+
+    `steady_state` hides that for a change that needs no restart. Users see `shown_state`.
+    """
     reason: str
     message: str
     state_since_ms: int
@@ -113,9 +117,9 @@ class Instance:
     site: str = ""
     """The site of its host."""
     steady_since_ms: int | None = None
-    """Since when it has been running or stopped, if a change that needs no restart has come since. Otherwise None.
+    """When the guest really began to run or to be stopped. None: `state_since_ms` tells that.
 
-    While the host applies such a change, `state` is `starting` or `stopping`. See `steady_state`.
+    It is set by a change that needs no restart, because such a change moves `state` and `state_since_ms` all the same.
     """
     provisioning: bool = False
     """It has been in no state but `starting` and `failed`."""
@@ -198,11 +202,12 @@ class Host:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UsageIncrease:
-    """The increase in one allocation's usage counters since the last report, and the day on which it counts."""
+    """The traffic that one allocation has sent since the last report, and the day on which it counts."""
 
     instance_id: str
     day: date
     running_ms: int
+    """How long the guest has run since the last report. It only tells over which period the bytes were sent."""
     sent_bytes: int
 
 
@@ -372,6 +377,7 @@ async def of_host(
 
 async def list_converged_on_host(queries: Queries, node_id: str) -> list[tuple[bytes, int]]:
     """Return the serialized spec and the reported state of those instances whose host has nothing left to do."""
+    # "Steady" here means that `state` is `running`, `stopped` or `off`. It is unrelated to `Instance.steady_state`.
     return [(row["entry"], row["reported"]) for row in await queries.fetch("instances.steady_on_host", node_id=node_id)]
 
 
@@ -456,7 +462,10 @@ def _written_row(item: Learned) -> tuple[object, ...]:
 
 
 async def remove(transaction: Transaction, instance_ids: Sequence[str]) -> None:
-    """Remove rows whose allocations pass to other instances. The caller holds their host's lock."""
+    """Remove instances' rows, but not their allocations. The caller holds their host's lock.
+
+    For example, a migration ends by removing its hidden second row, whose allocation passes to the migrated instance.
+    """
     await transaction.execute("instances.remove", instance_ids=list(instance_ids))
 
 
@@ -471,7 +480,7 @@ async def set_given_up(transaction: Transaction, allocation_ids: Sequence[str], 
 
 
 async def mark_out_of_step(transaction: Transaction, *, condition: str) -> None:
-    """Mark the hosts that already have this condition, so that the controller processes their reports again."""
+    """Queue the hosts that have this condition for the controller, which processes their reports again."""
     await transaction.execute("instances.mark_out_of_step", condition=condition)
 
 
@@ -509,7 +518,7 @@ async def refused_reports(queries: Queries, *, naming: str) -> list[messages.Att
 
 
 async def put_usage(transaction: Transaction, learned: Sequence[Learned], *, at_ms: int) -> list[UsageIncrease]:
-    """Store the usage counters that a host signed at `at_ms`. Return the increases in which `sent_bytes` grew."""
+    """Store the usage counters that a host signed at `at_ms`. Return the new outbound traffic, for billing."""
     rows = [
         (
             item.entry.allocation_id,

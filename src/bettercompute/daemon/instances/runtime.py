@@ -94,13 +94,18 @@ class Seed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PoolImage:
-    """An RBD image, with everything needed to open it. The messages `PoolDisk` and `HostPool` describe the fields."""
+    """An RBD image, with everything needed to open it. The fields come from the messages `PoolDisk` and `HostPool`."""
 
     disk_id: str
+    """The UUID after which the image is named."""
     volume_id: str
+    """The volume that it holds. Empty: it is the root disk."""
     rebuilds: int
+    """The instance's `rebuilds` when the image was made. That number rises whenever the root disk is to be remade."""
     port: int
+    """A volume's PCIe port in the guest, from 1 to 16. 0: it is the root disk."""
     image_id: str
+    """Ceph's own id of the image, with which the names of its objects begin."""
     size_bytes: int
     ceph_pool: str
     monitors: tuple[str, ...]
@@ -109,6 +114,7 @@ class PoolImage:
     """In base64, as Ceph prints it."""
     writeback: bool = False
     shared_limits: bool = False
+    """The guest's disk limits apply to all its disks in the pool together, and not to each."""
 
     @property
     def name(self) -> str:
@@ -155,7 +161,10 @@ class Plan:
     balloon: bool = False
     """The guest gets a device by which it returns its free pages to the host."""
     paused: bool = False
-    """The guest starts paused, and runs only after `Ports.resume`. Only libvirt gets such a plan."""
+    """The guest starts with its CPUs paused, until the worker calls the runtime's `resume`.
+
+    Only libvirt gets such a plan, so that method is not part of `Runtime`: see `Ports.resume` in `ports.py`.
+    """
 
 
 class GuestState(StrEnum):
@@ -302,5 +311,7 @@ def copies_only_stopped() -> InstanceFailed:
 
 
 def is_obeyed(entry: messages.InstanceSpec) -> bool:
-    """Return whether a spec asks for a VM. Other specs only name an IP address for the metadata service."""
-    return bool(entry.runtime) and entry.changed_at_ms > 0
+    """Return whether the host acts on a spec: it must ask for a VM, and have the time of its last change."""
+    asks_for_vm = bool(entry.runtime)  # other specs only name an IP address for the metadata service
+    has_timestamp = entry.changed_at_ms > 0  # the host needs it to tell which of two specs is the later one
+    return asks_for_vm and has_timestamp

@@ -59,32 +59,42 @@ async def _choose_disks(
     """
     chosen: dict[str, messages.StorageDisk] = {}
     stored: dict[str, str] = {}
-    after, counted = "", 0
-    # Maps each trash record's name to its disk id. The names sort by the time of deletion.
-    while counted < _REMOVED_MAX and (page := await cluster.scan(TRASH, after=after, limit=_REMOVED_MAX)):
+    after = ""
+    position = 0  # in the trash, oldest first: the scan ends at `_REMOVED_MAX`, early removal at `_REMOVED_EARLY_MAX`
+    # A page maps each trash record's name to its disk id. The names sort by the time of deletion.
+    while position < _REMOVED_MAX and (page := await cluster.scan(TRASH, after=after, limit=_REMOVED_MAX)):
         stored |= await cluster.read([DISKS + disk_id for disk_id in page.values()])
         disks = {name: records.parse_disk(stored[DISKS + disk_id]) for name, disk_id in page.items()}
         # Another command may have brought a disk back since the scan. Then its trash name differs. A disk without an
         # image id has an unfinished delete command. The retry of that command finds out whether an image exists.
         candidates = {
-            name: records.image_of(pool, disk)
+            name: disk
             for name, disk in disks.items()
             if name == records.trash_name(disk) and disk.image_id and (needs_space or _is_due(disk, now_ms=now_ms))
         }
-        still_needed = await cluster.find_dependents(candidates.values()) if candidates else {}
-        for image, why in still_needed.items():
-            log.warning("a deleted disk stays", pool=pool.name, image=image.name, why=why)
+        still_needed = await _find_still_needed(cluster, pool, candidates)
         # Disks that are no candidates count too, so that the scan does not read the whole trash when nothing is due.
-        countable_names = [name for name in disks if candidates.get(name) not in still_needed]
-        for name in countable_names[: _REMOVED_MAX - counted]:
-            may_remove_early = counted < _REMOVED_EARLY_MAX
+        countable_names = [name for name in disks if name not in still_needed]
+        for name in countable_names[: _REMOVED_MAX - position]:
+            may_remove_early = needs_space and position < _REMOVED_EARLY_MAX
             if name in candidates and (may_remove_early or _is_due(disks[name], now_ms=now_ms)):
                 chosen[name] = disks[name]
-            counted += 1
+            position += 1
         if len(page) < _REMOVED_MAX:
             break
         after = max(page)
     return chosen, stored
+
+
+async def _find_still_needed(
+    cluster: Cluster, pool: messages.StoragePool, disks: dict[str, messages.StorageDisk]
+) -> set[str]:
+    """Return the trash names of those disks whose data another image, such as a clone, may need. Log the reasons."""
+    image_by_name = {name: records.image_of(pool, disk) for name, disk in disks.items()}
+    why_by_image = await cluster.find_dependents(image_by_name.values()) if disks else {}
+    for image, why in why_by_image.items():
+        log.warning("a deleted disk stays", pool=pool.name, image=image.name, why=why)
+    return {name for name, image in image_by_name.items() if image in why_by_image}
 
 
 def _is_due(disk: messages.StorageDisk, *, now_ms: int) -> bool:

@@ -2,8 +2,9 @@
 
 An attestor is a way in which a joining machine proves its identity.
 
-The first request gets a challenge. The second carries the secret, encrypted (sealed) together with that challenge. So a
-recorded request cannot be replayed, and the machine needs no correct clock. Issuing a challenge stores nothing. The
+Every request carries the secret, encrypted (sealed) to the control plane. That alone could be a replay, so the first
+request only gets a challenge. The second adds an answer: the same secret again, sealed together with that challenge.
+So a recorded request is useless, and the machine needs no correct clock. Issuing a challenge stores nothing. The
 join's transaction records the challenge, so each is accepted only once, across processes and restarts. See
 docs/install/joining.md, "Other proofs than a token".
 """
@@ -35,9 +36,10 @@ REPLAY_PURPOSE = "join-challenge"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SealedSecret:
-    """The decrypted secret of a join request, and the challenge that the request answers, if any."""
+    """What `Challenges.examine` has found in a join request, whose secret came sealed."""
 
     secret: bytes = field(repr=False)
+    """Already decrypted."""
     sealed_to: ec.EllipticCurvePublicKey
     """The control plane's join-encryption key to which the machine has encrypted the secret."""
     answered: JoinChallenge | None
@@ -77,8 +79,13 @@ class Challenges:
     def make(
         self, csr: Request, *, sealed_to: ec.EllipticCurvePublicKey, now_ms: int, bound_data: bytes = b""
     ) -> bytes:
-        """Make a challenge for this request and `bound_data`."""
-        keys_in_use = self.keys.held().join_encryption_keys  # `keys.read()` also has those that are not in use
+        """Make a challenge that is valid only for this request and `bound_data`.
+
+        Only the attestor `tpm` passes `bound_data`: the digests of the TPM's keys, so that no other TPM can answer.
+        """
+        # `open` tries all keys (`keys.read()`), also retired ones. `sealed_to` is still among those in use, because
+        # `_check_join_key_not_retired` in services/join.py has refused any other request.
+        keys_in_use = self.keys.held().join_encryption_keys
         [key] = [key for key in keys_in_use if key.public_key() == sealed_to]
         return join_challenge.make_challenge(
             key,

@@ -5,12 +5,15 @@ A tenant can change the WWN and size of NVMe namespaces, so those are accounted 
 
 To *write off* a disk is to accept that it keeps a tenant's data, for example because it was destroyed or replaced.
 A remembered disk is *owed* until it is erased or written off. A `Target` lists the disks and drives that a wipe covers.
+
+`left_out` finds the unwiped disks of the last inspection, and `unreached` adds the owed ones. `check_reached` is about
+something else: whether the wipe's ramdisk is new enough to erase an NVMe drive whole.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 from bettercompute.metal import disk_choice
 from bettercompute.metal.disk_choice import UNNAMED
@@ -38,6 +41,9 @@ __all__ = [
     "write_off_rest",
 ]
 
+# The minimum capacity of an NVMe drive that has lost no namespace. Any other minimum means that it has lost one.
+_NO_MINIMUM: Final = 0
+
 
 async def remember(transaction: Transaction, machine: Machine) -> None:
     """Store the disks that a rented machine's inspection lists, before that inspection is replaced or deleted."""
@@ -63,12 +69,12 @@ def left_out(machine: Machine, wiped: Sequence[messages.Disk]) -> list[messages.
 
 
 def erased_of(machine: Machine) -> list[messages.Disk]:
-    """Return the disks that were erased since a system could last run on the machine."""
+    """Return the disks that are still erased: no installed system can have run and written to them since their wipe."""
     return [messages.Disk(**disk) for disk in machine.erased_disks]
 
 
 async def unreached(queries: Queries, machine: Machine, wiped: Sequence[messages.Disk]) -> list[messages.Disk]:
-    """Return the present and the remembered disks that a wipe leaves out."""
+    """Return the disks of `left_out`, and the owed disks of earlier inspections that are not among `wiped` either."""
     present_unwiped = left_out(machine, wiped)
     remembered = await tenant_disks.owed(queries, machine=machine.name)
     return [*present_unwiped, *_uncovered(remembered, by=[*wiped, *present_unwiped])]
@@ -79,23 +85,23 @@ async def whole_drives(
 ) -> dict[str, int]:
     """Return the NVMe drives that a wipe must erase whole: by serial, the minimum capacity that each must have.
 
-    A drive that no tenant has had keeps the namespaces that its operator has given it.
-
-    The minimum is 0 unless a remembered namespace is missing, and is not written off.
+    The result becomes `Target.whole_drives`. It omits a drive that no tenant has had, which keeps the namespaces that
+    its operator has given it. A drive has `_NO_MINIMUM` unless a remembered namespace is missing and not written off.
     """
-    serials = disk_choice.whole_drives(_present(machine), wiped)
-    earlier = await tenant_disks.of_drives(queries, serials, machine=machine.name)
+    fully_wiped_serials = disk_choice.whole_drives(_present(machine), wiped)  # all their namespaces are in `wiped`
+    earlier = await tenant_disks.of_drives(queries, fully_wiped_serials, machine=machine.name)
     # Drives that a tenant may have changed: they have remembered namespaces, or a namespace of size 0.
     suspect = {remembered.disk.serial for remembered in earlier}
     suspect |= {disk.serial for disk in wiped if not disk.size_bytes}
-    drives = {serial: 0 for serial in serials if machine.tenant or serial in suspect}
+    minimum_by_serial = {serial: _NO_MINIMUM for serial in fully_wiped_serials if machine.tenant or serial in suspect}
     for remembered in earlier:
         is_missing = bool(_uncovered([remembered.disk], wiped))
         is_written_off = remembered.written_off or is_named(remembered.disk, write_off)
         if is_missing and not is_written_off:
-            # At least 1, because a value other than 0 also marks the drive as having lost a namespace.
-            drives[remembered.disk.serial] = max(drives[remembered.disk.serial], remembered.drive_bytes, 1)
-    return drives
+            serial = remembered.disk.serial
+            minimum_bytes = max(remembered.drive_bytes, 1)  # a capacity of 0 must not read as `_NO_MINIMUM`
+            minimum_by_serial[serial] = max(minimum_by_serial[serial], minimum_bytes)
+    return minimum_by_serial
 
 
 def check_reached(drives: Mapping[str, int], *, namespaces: Sequence[messages.Disk]) -> None:
@@ -104,7 +110,7 @@ def check_reached(drives: Mapping[str, int], *, namespaces: Sequence[messages.Di
     `drives` is a result of `whole_drives`. `namespaces` are the ones that the ramdisk reports.
     """
     for serial, minimum_bytes in drives.items():
-        has_lost_namespace = minimum_bytes != 0
+        has_lost_namespace = minimum_bytes != _NO_MINIMUM
         if has_lost_namespace and not disk_choice.namespaces(namespaces, serial):
             raise refuse(
                 Reason.CONFLICT,
@@ -139,6 +145,7 @@ async def note_wipe(
     # Wiping NVMe namespaces one by one does not count as erasing the drive, because a tenant may have hidden others.
     is_partial_tenant_wipe = bool(machine.tenant) and not target.all_disks
     of_partly_wiped_drives = _namespaces_of_partly_wiped_drives(present, target) if is_partial_tenant_wipe else []
+    # The `replaced` namespaces were erased, but no longer exist. The result lists the new ones in their place.
     uncounted = [_as_record(disk) for disk in (*replaced, *of_partly_wiped_drives)]
     counted = [disk for disk in target.disks if disk not in uncounted]
     return [*counted, *map(_as_record, namespaces)]

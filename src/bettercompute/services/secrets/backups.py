@@ -1,12 +1,14 @@
 """Give a host the access to a backup that it needs: the key of its chain, and the URLs of its files.
 
-The broker derives the host's task from its signed command or spec. See `BackupAccess`, and
+It also gives the URLs of the copies of OS images that are kept in backup storage. The caller, `broker.py`, derives
+from the host's signed command or spec what the host is entitled to. See `BackupAccess`, and
 docs/internals/backup-format.md.
 
 A *chain* is a full backup with its incremental backups. It has the id of the full backup, and one age key pair: the
 *recipient* is the public key and the *identity* the private key. A backup's files are numbered, and each is stored in
 numbered *parts*. A *store* is backup storage. An *order* is the part of a command that tells a host to make a backup. A
-*template* is a backup from which other instances are created. A `ref` is the secret reference that the host requests.
+*template* is a full backup from which other instances are created. A `ref` is the secret reference that the host
+requests. The *recovery key* is a second age recipient, to which both the backup and its chain's identity are encrypted.
 """
 
 from __future__ import annotations
@@ -43,10 +45,10 @@ _REF: Final = re.compile(
     rf"{re.escape(BACKUP_PREFIX)}({ID_FORM})/(?:(recipient|chain)|([0-9]{{1,2}})/([0-9]{{1,8}})(?:/([0-9a-f]{{32}}))?)",
     re.ASCII,
 )
-
-
 # After the prefix: `IMAGE_SHA256/COPY_NUMBER/FIRST_PART`.
 _IMAGE_REF: Final = re.compile(rf"{re.escape(IMAGE_PREFIX)}([0-9a-f]{{64}})/([0-9]{{1,2}})/([0-9]{{1,8}})", re.ASCII)
+# A stored file can be larger than its disk, for example by its qcow2 tables. So a host may upload twice the size.
+_SIZE_MARGIN_FACTOR: Final = 2
 
 
 class _BackupRef(NamedTuple):
@@ -85,7 +87,11 @@ class BackupSecrets:
         """Answer a host that is making a backup. It never gets the private key (the age identity)."""
         backup_id, keyword, file_number, first_part, md5 = _parse(ref)
         # The host may get the public key of its backup's chain, and the URLs of that backup's parts.
-        if keyword == "recipient" and order.recovery_key and backup_id in (order.backup_id, order.chain_id):
+        is_encrypted = bool(order.recovery_key)
+        # An incremental backup joins the chain `order.chain_id`. A host that cannot make one makes a full backup,
+        # which begins a new chain under its own id.
+        is_own_chain = backup_id in (order.backup_id, order.chain_id)
+        if keyword == "recipient" and is_encrypted and is_own_chain:
             return messages.BackupAccess(recipient=await self._recipient(backup_id, recovery_key=order.recovery_key))
         if keyword or backup_id != order.backup_id:
             raise _not_bound()
@@ -103,23 +109,26 @@ class BackupSecrets:
         return await self._part_urls(backup, file_number, first_part, writable=True)
 
     async def for_reader(self, ref: str, entitled: Collection[str], *, verifies: bool = False) -> messages.BackupAccess:
-        """Answer a host that is to restore or verify these backups."""
+        """Answer a host that is to restore or verify the backups whose ids are in `entitled`.
+
+        It asks either for a backup's key and manifests (`chain`), or for the URLs of a file's parts (no keyword).
+        """
         backup_id, keyword, file_number, first_part, _ = _parse(ref)
         for entitled_id in entitled:
             chain = await backups.lineage(self._database, entitled_id)
-            # A host that creates an instance from a template gets only the files that `_files_of_template` names.
-            is_template = bool(chain) and chain[-1].is_template and not verifies
-            if keyword == "chain" and backup_id == entitled_id and chain:
-                return await self._chain_access(backup_id, chain, is_template=is_template)
-            if is_template and file_number not in _files_of_template(chain[0].manifest):
+            if not chain:  # the backup is not known
                 continue
-            for backup in chain:  # an incremental backup needs the files of the earlier ones too
-                if not keyword and backup.backup_id == backup_id:
-                    return await self._part_urls(backup, file_number, first_part, writable=False)
+            entitled_backup = chain[-1]
+            # A host that creates an instance from a template gets only the files that `_files_of_template` names.
+            is_template = entitled_backup.is_template and not verifies
+            if keyword == "chain" and backup_id == entitled_id:
+                return await self._chain_access(backup_id, chain, is_template=is_template)
+            if not keyword and (backup := _find_readable(chain, backup_id, file_number, is_template=is_template)):
+                return await self._part_urls(backup, file_number, first_part, writable=False)
         raise _not_bound()
 
     async def for_image(self, ref: str, entitled: Collection[bytes]) -> messages.BackupAccess:
-        """Answer a host whose instance names the copies of the images with these hashes."""
+        """Answer a host that downloads a copy of an image. `entitled` has the hashes of its instance's images."""
         if (found := _IMAGE_REF.fullmatch(ref)) is None or (sha256 := bytes.fromhex(found[1])) not in entitled:
             raise NoSecret(SecretError.NOT_BOUND, "the instance does not name this image")
         copies = await image_copies.list_complete(self._database, sha256)
@@ -196,8 +205,17 @@ def _is_within_order(order: messages.BackupOrder, file_number: int, first_part: 
     Without a bound, a host could fill the store, and make the deletion of its backup endless.
     """
     files_max = len(order.disk_bytes) + len(list_small_file_formats(order))
-    file_bytes_max = 2 * max_file_size_factor(order) * max(order.disk_bytes, default=0)
+    file_bytes_max = _SIZE_MARGIN_FACTOR * max_file_size_factor(order) * max(order.disk_bytes, default=0)
     return file_number < files_max and first_part * PART_BYTES <= file_bytes_max
+
+
+def _find_readable(chain: list[Backup], backup_id: str, file_number: int, *, is_template: bool) -> Backup | None:
+    """Return the backup `backup_id` if a host that is entitled to `chain` may read this file of it."""
+    # A template is a full backup, so `chain` has no other, and `chain[0]` is the template itself.
+    if is_template and file_number not in _files_of_template(chain[0].manifest):
+        return None
+    # An incremental backup needs the files of the earlier ones too.
+    return next((backup for backup in chain if backup.backup_id == backup_id), None)
 
 
 def _files_of_template(manifest: messages.BackupManifest) -> set[int]:

@@ -5,6 +5,9 @@ A command may be repeated, also to another agent, because agents refuse one that
 A storage agent keeps a *record* of each disk. A disk's `serial` rises with every change, and `sent_serial` is the
 serial in the pending command. A *holder* is one placement of an instance on a host that has a Ceph key to the disk. A
 row `is_due` when the controller must look at it. A command is *stranded* if its agent is offline or overdue.
+
+A *probe* is a host's test that it can write to a pool, with a key that comes with the pool's status. A *check* is the
+agents' test of their own access to Ceph, as in `pools check`.
 """
 
 from __future__ import annotations
@@ -35,6 +38,8 @@ _RETRY_LATE_MS: Final = 30_000
 # The agent keeps a deleted disk for a day. Send the disk again after that, in case the status that reported its removal
 # was lost.
 _DELETED_EVERY_MS: Final = 25 * HOUR_MS
+# The `sent_serial` of a disk whose command has failed, once its retry is scheduled.
+_FAILURE_HANDLED: Final = 0
 
 
 async def reconcile_disk(context: ServiceContext, transaction: Transaction, disk_id: str) -> None:
@@ -61,8 +66,7 @@ async def reconcile_disk(context: ServiceContext, transaction: Transaction, disk
         return  # another worker was faster
     [disk] = locked
     failure = _failure_in(outcome) if outcome is not None else None
-    is_outcome_new = bool(disk.sent_serial)  # `_schedule_retry` resets it once a pass has handled a failure
-    if outcome is not None and outcome.ended and is_outcome_new:
+    if outcome is not None and outcome.ended and disk.sent_serial != _FAILURE_HANDLED:
         is_up_to_date = outcome.result is not None and await _store_record(
             transaction, disk, outcome.result.disk, agent=outcome.node_id
         )
@@ -71,8 +75,8 @@ async def reconcile_disk(context: ServiceContext, transaction: Transaction, disk
         if is_up_to_date or failure is not None:
             return
         [disk] = await pool_disks.get_many(transaction, [disk_id])
-    failed_agent = failure.node_id if failure is not None else ""
-    await _send_disk(context, transaction, disk, avoid=failed_agent)
+    failed_or_stranded_agent = failure.node_id if failure is not None else ""
+    await _send_disk(context, transaction, disk, avoid=failed_or_stranded_agent)
 
 
 async def reconcile_pool(context: ServiceContext, transaction: Transaction, name: str) -> None:
@@ -100,9 +104,11 @@ async def reconcile_pool(context: ServiceContext, transaction: Transaction, name
         # Schedule the next status. `unlocked` is the pool as it was before this status, and `pool` as it is now.
         await _record_health(transaction, pool, outcome)
         problem, due_in_ms = ("", STATUS_EVERY_MS) if outcome.result else (outcome.problem, _STATUS_RETRY_MS)
+        # Ask again at once if hosts still lack keys for their probes. A new pool's first status asks for no keys if
+        # the pool may be a second name for an existing one, because the agent would remove that pool's probes.
         if outcome.result is not None and (
             await probes.needs_more_keys(transaction, name, outcome.result)
-            or await probes.list_possible_duplicates(transaction, unlocked)  # this status has left the probes out
+            or await probes.list_possible_duplicates(transaction, unlocked)
         ):
             due_in_ms = 0
             pools.wake_controller(transaction)
@@ -208,8 +214,12 @@ def _failure_in(
 ) -> agents.Outcome[messages.StorageDiskResult] | None:
     """Return a command's outcome as a failure, or None if the command has done all that a host may be waiting for.
 
-    An agent reports success although it could not take a snapshot, so that hosts still get their keys. Such a snapshot
-    has no `number`. A host that asks for it again repeats its name, which changes nothing, so only a retry helps.
+    There are two kinds of failure:
+
+    * Without a `result`: the command has failed, or is stranded.
+    * With a `result`: the agent could not take a snapshot, but reports success so that hosts still get their keys.
+      Such a snapshot has no `number`. A host that asks for it again repeats its name, which changes nothing, so only a
+      retry helps.
     """
     if (result := outcome.result) is None:
         return outcome
@@ -224,31 +234,43 @@ async def _schedule_retry(
 ) -> None:
     """Store why a disk's command has failed, and when to send the next.
 
-    The next is sent at once if the disk has changed since, or if another agent may succeed: a guest stays frozen for
-    its snapshot only for seconds.
-
-    The command's id stays, so that the retry avoids its agent. `sent_serial` is reset to 0, which tells the next pass
-    that this failure has been handled.
+    The command's id stays, so that the retry avoids its agent.
     """
-    problem = failure.problem
-    pause_ms = _RETRY_MS if failure.reason in _TRANSIENT_REASONS else _RETRY_LATE_MS
-    if failure.reason == "removed" and disk.deleted_at_ms:  # a refusal is not signed, so it is not final
-        problem, pause_ms = disks.ALREADY_REMOVED_MESSAGE, HOUR_MS
-    # A command that has left a snapshot untaken has succeeded, so `agents` does not count it as its agent's failure.
-    # Only the first retry is early, or two such agents would pass the disk back and forth without a pause.
-    lacks_snapshot = failure.result is not None
-    is_first_failure = not disk.problem
-    if lacks_snapshot and is_first_failure:
-        pause_ms = _RETRY_MS
-    may_hurry = is_first_failure or not lacks_snapshot
-    if may_hurry and await agents.may_another_agent_succeed(transaction, disk.pool, failure, within_ms=_RETRY_LATE_MS):
-        pause_ms = 0
-    due_in_ms = pause_ms if disk.serial == disk.sent_serial else 0
+    problem = disks.ALREADY_REMOVED_MESSAGE if _was_undeleted_too_late(disk, failure) else failure.problem
+    due_in_ms = await _retry_pause_ms(transaction, disk, failure)
     if not due_in_ms:
         pools.wake_controller(transaction)
     await pool_disks.set_progress(
-        transaction, disk.disk_id, command_id=disk.command_id, problem=problem, sent_serial=0, due_in_ms=due_in_ms
+        transaction,
+        disk.disk_id,
+        command_id=disk.command_id,
+        problem=problem,
+        sent_serial=_FAILURE_HANDLED,
+        due_in_ms=due_in_ms,
     )
+
+
+async def _retry_pause_ms(queries: Queries, disk: Disk, failure: agents.Outcome[messages.StorageDiskResult]) -> int:
+    """Return the pause before a retry. Short ones matter: a guest stays frozen for its snapshot only for seconds."""
+    lacks_snapshot = failure.result is not None
+    is_first_failure = not disk.problem
+    # A command that has left a snapshot untaken has succeeded, so `agents` does not count it as its agent's failure.
+    # Only its first retry is early, or two such agents would pass the disk back and forth without a pause.
+    may_hurry = is_first_failure or not lacks_snapshot
+    if may_hurry and await agents.may_another_agent_succeed(queries, disk.pool, failure, within_ms=_RETRY_LATE_MS):
+        return 0
+    if disk.serial != disk.sent_serial:  # the disk has changed since the command was sent
+        return 0
+    if _was_undeleted_too_late(disk, failure):
+        return HOUR_MS  # agents do not sign refusals, so this one may be forged: keep trying, but rarely
+    if failure.reason in _TRANSIENT_REASONS or (lacks_snapshot and is_first_failure):
+        return _RETRY_MS
+    return _RETRY_LATE_MS
+
+
+def _was_undeleted_too_late(disk: Disk, failure: agents.Outcome[messages.StorageDiskResult]) -> bool:
+    """Return whether the agent refuses to bring a deleted disk back, because it has already removed its image."""
+    return failure.reason == "removed" and bool(disk.deleted_at_ms)
 
 
 async def _send_disk(context: ServiceContext, transaction: Transaction, disk: Disk, *, avoid: str) -> None:

@@ -7,6 +7,11 @@ The source is the original VM. A pass copies the changed blocks of its disks, an
 The switch shuts the source down, makes the last pass and starts the instance. The way back is the rollback.
 A `Review` checks the source and builds the API request. The `ImportRecord` is a local file that saves the progress, so
 that a killed command can resume. The guest "answers" when it replies to a probe of its IP addresses.
+
+A list is the CSV file of `--list`. Each of its rows is one VM, which messages name by its line number.
+
+The record follows a switch with two flags. `is_switching` is set from just before the shutdown until the guest has
+answered. `was_switched` is set once the source is off, and stays set after a rollback.
 """
 
 from __future__ import annotations
@@ -70,7 +75,10 @@ class ImportSettings:
     finish: bool = False
     back: bool = False
     again: bool = False
-    """Import a VM whose earlier instance was deleted after a switch, or continue an import begun from another copy."""
+    """Import a VM whose earlier instance was deleted after a switch.
+
+    Or continue an import that may have begun with another VM of the same UUID, such as a restored backup: see `twins`.
+    """
     wait_ms: int
     why: str = ""
 
@@ -168,8 +176,8 @@ class VmImport:
         """Record at once whose instance it is, because a row of a list may wait hours for its first pass."""
         with records.lock_record(self._uuid) as record:
             is_recorded = record.instance_id == instance["instance_id"]
-            # For a finished import, write the record only if it is missing or names another instance, and the source
-            # is off. A source that runs beside its finished instance is refused later, by `_verify_start`.
+            # Leave the record of a finished import alone if it already names the instance, or if the source runs.
+            # A source that runs beside its finished instance is refused later, by `_verify_start`.
             if _is_complete(instance) and (is_recorded or not review.source.is_off()):
                 return
             _bind_record(record, review, instance)
@@ -472,6 +480,7 @@ class VmImport:
         source = review.source
         if not source.is_off():
             self.outcome.note("shutting it down")
+        # `record.keep_stopped` is only the user's option. `stays_stopped` is the decision, which also has a default.
         record.stays_stopped = review.stays_stopped(record)
         record.came_protected = instance["protected"]  # a rollback lifts this protection, but none that is added later
         record.switch_began_at_ms = system_world().clock.now_ms()
@@ -554,6 +563,7 @@ class VmImport:
     def _verify_start(self, review: Review, instance: Instance, record: ImportRecord) -> None:
         """Wait for the instance to start and for its guest to answer, and then record the switch as finished."""
         name = instance["name"]
+        # Read `is_switching` before it is set below: only a switch that was really recorded demands a running guest.
         awaits_guest = record.is_switching and not record.stays_stopped and not self._choices.no_check
         # Unless it is starting or awaited, the instance may be stopped: a finished import can be repeated at any time.
         must_run = instance["state"] == "starting" or awaits_guest
@@ -615,17 +625,19 @@ def _bind_record(record: ImportRecord, review: Review, instance: Instance) -> No
     record.assign_to(source)
     is_new_instance = record.instance_id != instance["instance_id"]
     if is_new_instance and (record.is_rolled_back() or not source.is_off()):
-        # Any earlier import was rolled back, by hand if the source just runs. Forget what it knew of the autostart.
+        # An earlier import, if there was one, is undone: either `--back` has run, or somebody has started the source
+        # by hand. The autostart has been the operator's since then, so forget what that import knew of it.
         record.had_autostart = record.ran_without_autostart = False
     if not source.is_off():
-        # If it runs although its autostart is explicitly off (`is_held_off`), that setting is no sign of a suspension.
+        # A billing system suspends a VM by turning its autostart off (`is_held_off`), and the instance of such a VM
+        # stays stopped by default. Remember if this VM runs with that setting, because then it is not suspended.
         record.ran_without_autostart = review.vm.is_held_off
         record.shutdown_timed_out = False
     if is_new_instance:
         record.is_switching = record.was_switched = False
         record.switch_began_at_ms, record.kept_addresses, record.disk_fingerprints = None, [], {}
-        record.keep_stopped = None
-    record.keep_stopped = review.keep_stopped_option(record)
+        record.keep_stopped = None  # or the next line would inherit the option from the earlier import
+    record.keep_stopped = review.keep_stopped_option(record)  # as given now, or else as the record has it
     unknown_addresses.record_origin(record, review, instance, is_new_instance=is_new_instance)
     record.instance_id = instance["instance_id"]
     for drive in review.vm.hardware.disks:
