@@ -5,10 +5,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from bettercompute.daemon.instances import hosting
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.daemon.instances.storage.simulated_snapshots import SimulatedSnapshots
 from bettercompute.protocol import capabilities
+from bettercompute.store import nodes
 from tests.instances.backup_requests import back_up
 from tests.instances.hosting_site import GIB, until
 from tests.storage.failing_over import leaves
@@ -147,11 +147,25 @@ async def test_a_volume_keeps_its_undo_snapshot_through_a_failed_attach_and_a_tr
 
 
 @pytest.mark.long
+async def test_a_running_vm_is_deleted_while_its_new_volume_is_put_back(ceph, storage):
+    web, before = await half_reverted(storage, ceph, "hangs")
+    await delete(storage, ceph, web)
+    ceph.names, ceph.image.content = "revert-", b""
+    db = await storage.create("db", pool="fast", owner="acme")
+    await storage.ask("POST", "volumes/data/attach", {"instance": "db"})
+    await until(lambda: ceph.image.content == TORN)
+    await delete(storage, ceph, db)
+    ceph.fault = ""
+    await storage.create("new", pool="fast", owner="acme", attach=[{"volume": "data"}])
+    await ends_as(ceph, before)
+
+
+@pytest.mark.long
 async def test_the_volume_is_put_back_if_the_host_dies_before_the_deletion(ceph, storage):
     web, before = await half_reverted(storage, ceph, "hangs", hosts=("h1", "h2"))
     await storage.kill("h1")
     await storage.ask("DELETE", "instances/web")
-    await storage.ask("POST", "capacity/h1/lost", {})
+    await storage.ask("POST", "capacity/h1/lost", {"why": "it has burnt"})
 
     async def is_detached():
         storage.pass_time(31)
@@ -220,10 +234,11 @@ async def test_a_termination_ends_although_the_revert_keeps_failing(ceph, storag
 
 
 @pytest.mark.long
-async def test_an_old_host_is_not_given_a_half_reverted_volume(ceph, storage, monkeypatch):
-    claimed = [one for one in hosting.CAPABILITIES if one != capabilities.INSTANCE_REVERT_UNDO]
-    monkeypatch.setattr(hosting, "CAPABILITIES", claimed)
+async def test_an_old_host_is_not_given_a_half_reverted_volume(ceph, storage):
     web, _ = await half_reverted(storage, ceph, "fails")
+    async with storage.database.transaction() as transaction:
+        removed = list(capabilities.labels([capabilities.INSTANCE_REVERT_UNDO]))
+        await nodes.change_labels(transaction, node_id="h1", source=nodes.SYSTEM, wanted={}, removed=removed)
     assert "too old to undo it" in await storage.refused("POST", "instances/web/rebuild", {})
     await delete(storage, ceph, web)
     await storage.create("db", pool="fast", owner="acme")

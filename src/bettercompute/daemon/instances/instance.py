@@ -610,7 +610,10 @@ class Instance:
             if is_new_spec and not self._is_pooled:
                 disks = self._ports.disks.attached(record.entry)
                 await self._ports.runtime.limit(Plan(entry=record.entry, disks=disks, tap=tap))
-        await self._settle_snapshots(running=True)
+        # Undoing the revert of a new volume may take hours, for which a stop or a deletion must not wait.
+        may_roll_back = self._is_pooled and record.entry.reverted_at_ms > record.done_ms
+        settling = self._settle_snapshots(running=True)
+        await (self._unless_superseded(settling) if may_roll_back else settling)
         if self._ports.grow_disks and is_new_spec and not self._is_pooled:
             await self._ports.grow_disks(record.entry)  # a removed snapshot may have freed the space for it
         # After a live migration to this host, fetch the secrets for the next boot.
