@@ -85,8 +85,7 @@ async def rebuild(
         if hostname is not None:
             await _set_hostname(transaction, spec, held, hostname)
         _reinstall(spec, held, system, has_user_data=bool(user_data))
-        if snapshots.may_have_half_reverted_volume(spec):
-            await check_host_undoes_reverts(transaction, held)
+        await _check_kept_volumes_end_whole(transaction, spec, held)
         await guest_systems.drop_guessed_dhcp(transaction, spec, held)
         await guest_systems.check_host(transaction, spec, held)
         if ssh_keys or ssh_key_names or user_data:
@@ -154,6 +153,11 @@ def _check_has_volumes_to_restore(source: Image | None) -> None:
     if not _is_backup(source):
         problem = "--volumes restores the volumes of a backup: name one with --image"
         raise refuse(Reason.BAD_REQUEST, problem, for_customer="only a backup has volumes to restore: choose one")
+
+
+async def _check_kept_volumes_end_whole(transaction: Transaction, spec: messages.InstanceSpec, held: Instance) -> None:
+    if snapshots.may_have_half_reverted_volume(spec):
+        await check_host_undoes_reverts(transaction, held)
 
 
 def _reinstall(spec: messages.InstanceSpec, held: Instance, system: System, *, has_user_data: bool) -> None:
