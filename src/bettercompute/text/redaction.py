@@ -8,11 +8,21 @@ import re
 _TOKEN = re.compile(r"\b(bc[a-z]\d_)[\w-]{4,}", re.ASCII)
 # The credentials of an HTTP Authorization header, but not the words "bearer token" in a sentence.
 _BEARER = re.compile(r"\b(bearer|authorization: basic)(\s+)(?!tokens?\b)[^\s'\",;]{8,}", re.IGNORECASE)
-_URL_AFTER_SCHEME = re.compile(r"(?<=://)[^\s'\"]+")
-# Parameters of a URL or of a PostgreSQL connection string. The name may have a prefix, as in X-Amz-Signature.
+# A password may contain quotes, so only the double quote that ends a JSON string ends a URL.
+_URL_AFTER_SCHEME = re.compile(r"""(?<=://)(?:[^\s"]|"(?![,:}\]]))++""")
+# Parameters of a URL or of a PostgreSQL connection string, and environment variables. The name may have any prefix, as
+# in X-Amz-Signature and PGPASSWORD. An unclosed quote is searched to the end only once, so the time is linear.
 _SECRET_PARAMETER = re.compile(
-    r"(?<![^\W_])((?:password|passwd|secret|token|signature|credential|api[_-]?key)=)(?:'[^']*'|[^&\s'\"]+)",
-    re.IGNORECASE,
+    r"""
+    (?: password | passwd | secret | token | signature | credential | (?:api|access|secret)[_-]?key ) =
+    (?P<value>
+        "{3} .*? "{3} | '{3} .*? '{3}
+      | " (?: [^"\\] | \\. )*+ " | ' (?: [^'\\] | \\. )*+ '
+      | " [^"]*+ " | ' [^']*+ '                       # as a shell quotes: a backslash escapes nothing
+      | (?: [^&\s'"] | ['"] (?! [\s,:;.)}\]] | $ ) )++  # unquoted: up to a quote that closes the surrounding text
+    )
+    """,
+    re.IGNORECASE | re.VERBOSE | re.DOTALL,
 )
 
 
@@ -20,11 +30,22 @@ def redacted(text: str) -> str:
     """Return `text` with `...` instead of each recognisable token, password and signature."""
     text = _TOKEN.sub(r"\1...", text)
     text = _BEARER.sub(r"\1\2...", text)
-    text = _URL_AFTER_SCHEME.sub(_without_credentials, text)
-    return _SECRET_PARAMETER.sub(r"\1...", text)
+    # Find both kinds before either is removed. They can overlap, as in `://host?password=a@b`, and the removal of one
+    # would then leave a part of the other.
+    spans = [parameter.span("value") for parameter in _SECRET_PARAMETER.finditer(text)]
+    for url in _URL_AFTER_SCHEME.finditer(text):
+        # Up to the last @, because a password may contain an unescaped @ or a slash.
+        at = text.rfind("@", *url.span())
+        if at >= 0:
+            spans.append((url.start(), at))
+    return _without_spans(text, spans)
 
 
-def _without_credentials(url: re.Match[str]) -> str:
-    # Up to the last @, because a password may contain an unescaped @ or a slash.
-    _, at, rest = url[0].rpartition("@")
-    return f"...@{rest}" if at else rest
+def _without_spans(text: str, spans: list[tuple[int, int]]) -> str:
+    """Return `text` with `...` instead of each (start, end). Overlapping spans become one."""
+    kept, position = [], 0
+    for start, end in sorted(spans):
+        if start > position:
+            kept.append(text[position:start])
+        position = max(position, end)
+    return "...".join([*kept, text[position:]])
