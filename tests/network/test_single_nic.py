@@ -103,6 +103,50 @@ async def test_its_host_hears_of_a_later_subnet_without_a_restart(cloud):
     assert not (await cloud.entry("app")).private_cards[0].other_ranges
 
 
+async def test_a_suspended_vm_gets_a_later_subnet_and_stays_suspended(cloud, shop):
+    await cloud.order("app", "front")
+    await shop.ask("PATCH", "instances/app", {"suspended": True})
+    await shop.ask("PATCH", "private-networks/front", {"add_range": "10.0.1.0/24"}, who="acme")
+    entry = await cloud.entry("app")
+    assert entry.private_cards[0].other_ranges == ["10.0.1.0/24"]
+    assert (entry.suspended, entry.state) == (True, messages.INSTANCE_STATE_STOPPED)
+
+
+async def allow_migrations(cloud):
+    for node_id in ("h1", "h2"):
+        wanted = capabilities.labels(
+            [*CLAIMS, *OLDER, capabilities.INSTANCE_SINGLE_NIC, capabilities.INSTANCE_LIVE_MOVE]
+        )
+        async with cloud.shop.database.transaction() as transaction:
+            await nodes.change_labels(transaction, node_id=node_id, source=nodes.SYSTEM, wanted=wanted)
+        await cloud.sign(node_id)
+
+
+async def test_a_cold_migration_arrives_with_the_subnet_that_was_added_meanwhile(cloud, shop):
+    await cloud.order("web", "front")
+    await allow_migrations(cloud)
+    await shop.ask("POST", "instances/web/move", {"live": False})
+    await cloud.set("front", add_range="10.0.1.0/24")
+    for _ in range(10):
+        await cloud.sign("h1")
+        await cloud.sign("h2")
+    assert (await cloud.shown())[:2] == ("h2", "succeeded")
+    assert (await cloud.entry("web")).private_cards[0].other_ranges == ["10.0.1.0/24"]
+
+
+async def test_a_later_subnet_must_wait_for_a_live_migration(cloud, shop):
+    await cloud.order("web", "front")
+    await allow_migrations(cloud)
+    await cloud.begin()
+    before = await cloud.entry("web")
+    assert before.HasField("move")
+
+    refusal = await shop.refused("PATCH", "private-networks/front", {"add_range": "10.0.1.0/24"}, who="acme")
+
+    assert "try again in a few minutes" in refusal
+    assert (await cloud.entry("web"), len((await shop.ask("GET", "private-networks/front"))["subnets"])) == (before, 1)
+
+
 async def test_a_subnet_without_a_gateway_gives_no_default_route_and_takes_no_floating_address(cloud, shop):
     await cloud.set("front", gateway="none")
     assert nics(await cloud.order("app", "front=10.0.0.5")) == [("eth0", "10.0.0.5/24", None)]
