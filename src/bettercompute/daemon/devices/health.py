@@ -93,7 +93,8 @@ class Health:
         self._contained: set[str] = set()
         """The GPUs for which the driver has logged a contained error since their last reset."""
         self._xid_sequence = -1
-        """The kernel log's sequence number of the last Xid that was acted on."""
+        """The kernel log's sequence number of the last Xid that was acted on, or added a GPU to `_contained`."""
+        self._has_read_log = False
         self._grace_until_s: dict[str, float] = {}
         """The time until which each GPU gets no new fault from `_FAULTS_WITH_GRACE`."""
         self._unlinked_until_s: dict[str, float] = {}
@@ -332,14 +333,26 @@ class Health:
 
     async def _read_log(self) -> None:
         async with self._log_and_save_lock:
-            xids = await self._ports.gpus.xids()
-            contained = {xid.address for xid in xids if xid.number == xid_catalogue.CONTAINED_ERROR}
-            self._contained |= contained
+            # After a restart of bcd, the first read returns the whole log again.
+            xids = [xid for xid in await self._ports.gpus.xids() if xid.sequence > self._xid_sequence]
+            last_contained = {xid.address: xid.sequence for xid in xids if xid.number == xid_catalogue.CONTAINED_ERROR}
+            self._contained.update(last_contained)
             for xid in xids:
                 if xid.is_of_switch:
                     self._apply_sxid(xid)
                 else:
-                    self._apply_xid(xid, is_contained=xid.address in contained)
+                    self._apply_xid(xid, is_contained=self._is_contained(xid, last_contained))
+            self._xid_sequence = max([self._xid_sequence, *last_contained.values()])
+            self._has_read_log = True
+
+    def _is_contained(self, xid: Xid, last_contained: Mapping[str, int]) -> bool:
+        """Return whether the driver has logged a contained error together with this Xid.
+
+        `last_contained` has the sequence number of each GPU's last contained error in the same read. A read usually
+        covers seconds. The first one may cover days, so there a contained error says nothing about later Xids.
+        """
+        sequence = last_contained.get(xid.address)
+        return sequence is not None and (self._has_read_log or sequence > xid.sequence)
 
     def _apply_sxid(self, sxid: Xid) -> None:
         """Record a fatal NVSwitch error for all GPUs, because each GPU is wired to each switch.

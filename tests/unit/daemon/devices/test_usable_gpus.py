@@ -483,3 +483,48 @@ async def test_the_faults_that_0_3_0_has_stored_open_and_it_can_read_ours(bench)
     ours = json.loads(bench.node.records["health"])
     assert stored.keys() <= ours.keys()
     assert [set(fault) for fault in ours["faults"].values()] == [{"reason", "message", "since_ms"}] * 2
+
+
+async def restart_and_read_the_whole_log(bench, *logged_meanwhile):
+    await bench.kill()
+    for number in logged_meanwhile:
+        bench.node.log_xid(G0, number)
+    bench.node._xids_read = 0  # a new process reads /dev/kmsg from its start
+    await bench.start()
+    await bench.wait(30)
+
+
+async def contain_an_error_and_reset(bench):
+    await bench.put(entry(1, G0))
+    bench.node.shows[G0]["errors"] = 1
+    bench.node.log_xid(G0, 94)
+    await bench.wait(30)
+    await bench.end(1)
+    await bench.put(entry(2, G0), wait_s=30)
+    assert (bench.faults(), bench.state(2)) == ({}, (ACTIVE, ""))
+
+
+@on_bench
+async def test_an_old_contained_error_does_not_excuse_a_double_bit_error_after_a_restart(bench):
+    await contain_an_error_and_reset(bench)
+    await restart_and_read_the_whole_log(bench, 48)
+    assert (bench.faults(), unbilled(bench, 2)) == ({G0: "xid"}, [G0])
+
+
+@on_bench
+async def test_an_old_contained_error_does_not_excuse_a_later_count_of_errors(bench):
+    await contain_an_error_and_reset(bench)
+    await restart_and_read_the_whole_log(bench)
+    bench.node.shows[G0]["errors"] = 1
+    await bench.wait(30)
+    assert bench.faults() == {G0: "uncorrected-error"}
+
+
+@pytest.mark.parametrize(("logged", "fault"), [((48, 63, 94), "needs-reset"), ((48, 94, 48), "xid")])
+def test_errors_that_were_logged_while_bcd_was_down_are_judged_in_their_order(logged, fault):
+    async def play(bench):
+        await bench.put(entry(1, G0))
+        await restart_and_read_the_whole_log(bench, *logged)
+        assert bench.faults() == {G0: fault}
+
+    run_on_bench(play)
