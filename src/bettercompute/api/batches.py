@@ -32,7 +32,7 @@ from bettercompute.models.commands import Batch, BatchItem, BatchOutput, BatchSu
 from bettercompute.models.fields import Id
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.commands.unknown import no_batch
-from bettercompute.store import commands, run_groups
+from bettercompute.store import channels, commands, run_groups
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.commands import CommandStatus
 from bettercompute.store.slices import paced_slices, slices
@@ -81,6 +81,8 @@ class BatchWatch:
         self._finished_ids: list[str] = []
         # The ids of commands that may have finished, and must be read again.
         self._stale: set[str] = set()
+        # The notifications that have come during `_read_new`. None: it is not running.
+        self._deferred: list[frozenset[str] | None] | None = None
         self._polled_at_ms = 0
         self._refresh_lock = asyncio.Lock()
 
@@ -104,13 +106,12 @@ class BatchWatch:
 
     def doubt(self, command_ids: frozenset[str] | None) -> None:
         """Mark these commands as stale, because they may have finished. None: all unfinished commands."""
-        if command_ids is None:
+        if self._deferred is not None:  # we do not know yet which commands belong to the batch
+            self._deferred.append(command_ids)
+        elif command_ids is None:
             self._stale.update(self._unfinished)
-        elif self.is_known:
-            self._stale.update(self._unfinished.keys() & command_ids)
         else:
-            # Before the first read, we do not know which commands belong to the batch.
-            self._stale.update(command_ids)
+            self._stale.update(self._unfinished.keys() & command_ids)
 
     async def refresh(self, *, size: int) -> None:
         """Reread stale commands. Also look for new ones if the client knows of more (`size`) than are cached."""
@@ -118,7 +119,6 @@ class BatchWatch:
             now_ms = self._context.world.clock.monotonic_ms()
             if not self.is_known:
                 await self._read_new(after="")
-                self._stale &= self._unfinished.keys()  # drop the other batches' commands, which `doubt` had to add
                 self._polled_at_ms = now_ms
             elif len(self._states) < size:
                 # New commands usually have higher ids. If some are still missing, read the whole batch again.
@@ -137,6 +137,15 @@ class BatchWatch:
 
     async def _read_new(self, after: str) -> None:
         """Cache the commands whose ids follow `after`, or all of them if it is empty."""
+        self._deferred = []
+        try:
+            self._record_states(await self._read_pages(after))
+        finally:
+            notifications, self._deferred = self._deferred, None
+            for command_ids in notifications:
+                self.doubt(command_ids)
+
+    async def _read_pages(self, after: str) -> list[CommandStatus]:
         states: list[CommandStatus] = []
         while len(states) <= _COMMANDS_MAX:
             page = await commands.states_of_batch(
@@ -152,7 +161,7 @@ class BatchWatch:
                 f"batch {self._batch_id} has more than {_COMMANDS_MAX} commands, which is the limit for one answer: "
                 "read them in pages from /v1/commands?batch_id=, or follow its rollout at /v1/rollouts",
             )
-        self._record_states(states)
+        return states
 
     def _record_states(self, states: list[CommandStatus]) -> None:
         for state in states:
@@ -240,8 +249,8 @@ class BatchBoard:
         try:
             await watch.refresh(size=size)
         finally:
-            # Drop a watch without commands: it would mark every command that finishes anywhere as stale, and so grow
-            # without end. During the read, another request may have replaced it with a new watch, which must stay.
+            # Drop a watch without commands, which would only push others out of the cache. During the read, another
+            # request may have replaced it with a new watch, which must stay.
             if not watch.is_known and self._watches.get(batch_id) is watch:
                 del self._watches[batch_id]
         if not watch.is_known:
@@ -308,6 +317,7 @@ async def get_batch(
     if since is not None:
         await board.gather(batch_id, wait_ms=wait_ms)
     while True:
+        notified = context.finished.next_notification(channels.FINISHED)  # first, to notice one during the read
         watch = await board.watch(batch_id, size=size)
         update = await watch.paced_news(since)
         if update is not None:
@@ -315,7 +325,8 @@ async def get_batch(
         left_ms = deadline_ms - context.world.clock.monotonic_ms()
         if left_ms <= 0 or watch.all_ended:
             return watch.nothing_new()
-        await context.finished.wait(timeout_s=left_ms / 1000)
+        if not notified.is_set():
+            await context.finished.wait(timeout_s=left_ms / 1000)
 
 
 @router.get("/{batch_id}/output")

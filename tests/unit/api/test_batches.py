@@ -158,3 +158,50 @@ async def test_too_long_a_wait_is_refused_with_the_limit(clients: Clients) -> No
     answer = await clients["viewer"].get("/v1/batches/unknown", params={"wait_ms": 60_000})
     assert answer.status_code == 400
     assert answer.json()["detail"] == "wait_ms is '60000': it must be at most 30000 (30s)"
+
+
+async def must_not_wait(**_):
+    raise AssertionError("the request waits for a notification that has already come")
+
+
+def end_during_next_read(context, patch, read_name, command_id):
+    """End a command after the database has answered a read, and before the reader goes on. Turn polling off."""
+    patch.setattr(batches, "POLL_MS_MIN", 3_600_000)
+    patch.setattr(context.finished, "wait", must_not_wait)
+    read = getattr(commands, read_name)
+
+    async def slow_read(*arguments, **named):
+        patch.setattr(commands, read_name, read)
+        rows = await read(*arguments, **named)
+        notified = asyncio.Event()
+        context.finished.on_finished(lambda ids: (ids is None or command_id in ids) and notified.set())
+        await end(context, command_id)
+        await notified.wait()
+        return rows
+
+    patch.setattr(commands, read_name, slow_read)
+
+
+async def test_a_command_that_ends_during_a_poll_is_reported_at_once(clients, context, two_nodes, monkeypatch):
+    made = (await clients["operator"].post("/v1/commands", json=RUN)).json()
+    path = f"/v1/batches/{made['batch_id']}"
+    cursor = (await clients["viewer"].get(path)).json()["cursor"]
+    end_during_next_read(context, monkeypatch, "states", made["commands"][1]["id"])
+    context.finished._wake_all()  # as after a reconnect: all states are read again
+
+    news = await clients["viewer"].get(path, params={"wait_ms": 30_000, "since": cursor})
+
+    assert [item["node_id"] for item in news.json()["items"]] == ["n2"]
+
+
+async def test_a_new_step_that_ends_during_its_first_read_is_reported_at_once(clients, context, two_nodes, monkeypatch):
+    step = {"kind": "inventory.refresh", "nodes": ["n1"]}
+    batch_id = (await clients["operator"].post("/v1/commands", json=step)).json()["batch_id"]
+    path = f"/v1/batches/{batch_id}"
+    cursor = (await clients["viewer"].get(path)).json()["cursor"]
+    added = await clients["operator"].post("/v1/commands", json=step | {"nodes": ["n2"], "batch_id": batch_id})
+    end_during_next_read(context, monkeypatch, "states_of_batch", added.json()["commands"][0]["id"])
+
+    news = await clients["viewer"].get(path, params={"wait_ms": 30_000, "since": cursor, "size": 2})
+
+    assert [item["node_id"] for item in news.json()["items"]] == ["n2"]
