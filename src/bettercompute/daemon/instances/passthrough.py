@@ -107,7 +107,9 @@ def _manages_switches(sysfs: Findings, function: str) -> bool:
 def isolation_of(root: HostRoot, address: str) -> tuple[str, str]:
     """Return a GPU's shared IOMMU group, and the reason why the GPU cannot be passed through.
 
-    The group is empty unless it contains other GPUs. The reason is empty if a guest can have the GPU.
+    The group is empty unless it contains other GPUs. The reason is empty if nothing about this GPU or its group
+    prevents passthrough. It is also empty for a GPU without an IOMMU group: `why_no_passthrough` reports that for the
+    whole host, which then gets no VMs with GPUs.
     """
     sysfs = Findings(root)
     members = sysfs.entries(f"{PCI}/{address}/iommu_group/devices", expected=False)

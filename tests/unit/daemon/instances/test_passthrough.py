@@ -9,7 +9,7 @@ import pytest
 
 from bettercompute.daemon.instances.guest.cloud_init import cidata_files
 from bettercompute.daemon.instances.libvirt.domain import domain_xml
-from bettercompute.daemon.instances.passthrough import cards_of, isolation_of, lacks_nvswitches
+from bettercompute.daemon.instances.passthrough import cards_of, isolation_of, lacks_nvswitches, why_no_passthrough
 from bettercompute.daemon.instances.ports import Seed
 from bettercompute.daemon.instances.runtime import Disk, InstanceFailed, Plan
 from tests.unit.daemon.instances import pci_bus as pci
@@ -125,6 +125,8 @@ def test_two_gpus_of_one_group_go_to_one_guest(bus):
 def test_no_gpu_is_passed_without_an_iommu(bus):
     bus.add(OTHER, pci.COMPUTE, group=None)
     assert refusal(bus, OTHER).startswith(f"no-iommu: no IOMMU isolates {OTHER}: turn on VT-d")
+    assert isolation_of(bus.root, OTHER) == ("", "")
+    assert why_no_passthrough(bus.root).startswith(f"no IOMMU isolates {OTHER}")
     (bus.device(GPU) / "iommu_group/name").write_text("vfio-noiommu\n")
     assert refusal(bus, GPU).startswith("no-iommu")
 
