@@ -6,6 +6,7 @@ step back is not among them: believed, it shows only in what the next dial or th
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Callable
 from dataclasses import replace
@@ -14,10 +15,12 @@ from pathlib import Path
 import pytest
 
 from bettercompute.daemon.state_folder import FolderLock
+from bettercompute.errors import Bug
 from bettercompute.gateway.lease_row import LeaseRow
 from bettercompute.session import node_locks
 from bettercompute.session.node import authority, clock
 from bettercompute.testing.sim import scenario as scenarios
+from bettercompute.testing.sim.faults import FAULTS
 from bettercompute.testing.sim.postgres import SimulatedServer
 from bettercompute.testing.sim.scenario import FaultPlan, Fleet, Phases, Scenario, Work
 from tests.sim import totals
@@ -113,3 +116,14 @@ def test_what_the_faults_are_about_is_met(simulate: Run) -> None:
         if met >= MET:
             return
     pytest.fail(f"{MET - met} was not met by {SEEDS} seeds")
+
+
+def test_a_fault_that_raises_after_the_fault_phase_fails_the_run(simulate: Run, monkeypatch: Patch) -> None:
+    async def cannot_undo_itself(_context, for_s):
+        await asyncio.sleep(for_s)
+        raise RuntimeError("undoing has failed")
+
+    monkeypatch.setitem(FAULTS, "node-pause", cannot_undo_itself)
+    with pytest.raises(Bug, match="fault") as raised:
+        simulate(about("node-pause", every_s=0.1, for_s=(10, 10), faults_s=5), 1)
+    assert isinstance(raised.value.__cause__, RuntimeError)

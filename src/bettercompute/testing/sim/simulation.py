@@ -14,6 +14,7 @@ import tempfile
 import time
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -365,6 +366,7 @@ async def _phases(context: SimulationContext, drill: FailoverDrill | None) -> fl
             raise Bug("a task that injects faults or work has failed") from result
     if drilling is not None:
         await drilling
+        _check_no_fault_has_raised(context)
     if context.violations.found:
         return None
     # Settling. To save time, only some drills go on to this phase.
@@ -396,14 +398,27 @@ async def _inject(context: SimulationContext, plan: FaultPlan) -> None:
         # Shield the fault, so that it undoes itself even if this task is cancelled.
         running = asyncio.ensure_future(fault(context, context.rng.uniform(*plan.for_s)))
         context.running_faults.add(running)
-        running.add_done_callback(context.running_faults.discard)
+        running.add_done_callback(partial(_note_end_of_fault, context))
         await asyncio.shield(running)
+
+
+def _note_end_of_fault(context: SimulationContext, fault: asyncio.Future[None]) -> None:
+    context.running_faults.discard(fault)
+    if not fault.cancelled() and (error := fault.exception()) is not None:
+        context.fault_errors.append(error)
+
+
+def _check_no_fault_has_raised(context: SimulationContext) -> None:
+    """Fail the run for an error of a fault that has outlived its injector, and which therefore no task awaits."""
+    if context.fault_errors:
+        raise Bug("a fault has failed after the fault phase") from context.fault_errors[0]
 
 
 async def _settle(context: SimulationContext) -> float | None:
     """Undo what the faults have left behind, and wait until the system has finished all its work."""
     if context.running_faults:
         await asyncio.wait(context.running_faults)
+    _check_no_fault_has_raised(context)
     await operator_faults.unlock_all(context)
     await operator_faults.undo_drains(context)
     for node in context.nodes:
