@@ -62,10 +62,10 @@ class Health:
         ports: Ports,
         driver: Driver,
         *,
-        now_ms: Callable[[], int] = int,
+        now_ms: Callable[[], int] = lambda: 0,
         boot_id: str = "",
-        booked: Callable[[], Collection[str]] = tuple,
-        in_guests: Callable[[], Collection[str]] = tuple,
+        booked: Callable[[], Collection[str]] = lambda: (),
+        in_guests: Callable[[], Collection[str]] = lambda: (),
         changed: Callable[[], None] = lambda: None,
         settings: Callable[[], DevicesSettings] = DevicesSettings,
     ) -> None:
@@ -79,12 +79,18 @@ class Health:
         self._changed = changed
         self._settings = settings
         self._uuids: dict[str, str] = {}
+        """By address: the UUID of the last card that was read there."""
+        # Each way in which a fault ends has a table. A GPU can have one fault in each, and `fault_of` picks one.
         self._lasting: dict[str, messages.DeviceFault] = {}
+        """By the card's UUID, or by address until that is known: faults that last until an admin clears them."""
         self._transient: dict[str, messages.DeviceFault] = {}
+        """By address: faults that last while the readings show them."""
         self._until_reset: dict[str, messages.DeviceFault] = {}
+        """By address: faults that last until the GPU's next reset."""
         self._until_boot: dict[str, messages.DeviceFault] = {}
+        """Under the single key `_ALL_GPUS`: an NVSwitch's fault, which all GPUs have until the node's next boot."""
         self._cleared: dict[str, messages.DeviceFault] = {}
-        """Faults that an admin has cleared. Each stays in effect until its GPU has been read again."""
+        """By address: faults that an admin has cleared. Each stays in effect until its GPU has been read again."""
         self._slowness = SlowGpuDetector(lasts_s=ports.timing.lasts_s)
         self._errors: dict[str, int] = {}
         """The last count of each GPU's uncorrected errors."""
@@ -158,7 +164,11 @@ class Health:
         return readings
 
     async def condemn(self, address: str, *, reason: str, message: str, action: XidAction = XidAction.OUTAGE) -> None:
-        """Give a GPU a lasting fault, or with `RESET` one that lasts until its next reset."""
+        """Give a GPU a lasting fault, or with `RESET` one that lasts until its next reset.
+
+        `reason` applies only to a lasting fault. With `RESET` the reason is always `NEEDS_RESET`, which says what ends
+        the fault, and only `message` names the cause.
+        """
         if action is XidAction.RESET:
             self._ask_for_reset(address, message)
         else:
@@ -177,10 +187,12 @@ class Health:
         await self.save()
 
     async def end_outage(self, address: str, *, since_ms: int) -> None:
-        """Resume billing for a GPU that has run a program since its lasting fault, unless it has another fault."""
+        """Resume billing for a GPU that has run a program since its lasting fault, unless it shows a symptom.
+
+        The fault stays and keeps the GPU out of service, but becomes `usable`.
+        """
         fault = self.lasting_outage(address)
-        shows_another = address in self._transient and self._transient[address].reason != gpu_faults.NEEDS_RESET
-        if fault is not None and fault.since_ms == since_ms and not shows_another:
+        if fault is not None and fault.since_ms == since_ms and not self._shows_symptom(address):
             _log.info("a GPU with a fault is in use again", device=address, reason=fault.reason)
             fault.usable = True
             self._changed()
@@ -256,6 +268,14 @@ class Health:
             (self._until_reset, address),
         )
         return [(faults, key) for faults, key in places if key in faults]
+
+    def _shows_symptom(self, address: str) -> bool:
+        """Return whether the last reading shows that a GPU does not work, or works slowly.
+
+        `NEEDS_RESET` is the only transient fault that shows neither: the GPU runs at full speed, and only waits for the
+        reset at the end of its booking.
+        """
+        return address in self._transient and self._transient[address].reason != gpu_faults.NEEDS_RESET
 
     def _snapshot(self) -> list[dict[str, messages.DeviceFault]]:
         tables = self._lasting, self._transient, self._until_reset, self._until_boot, self._cleared
@@ -392,7 +412,9 @@ class Health:
     def _condemn(self, address: str, reason: str, message: str, *, usable: bool = False) -> None:
         """Record a lasting fault. The first one stays, unless it left the GPU usable and the new one is an outage."""
         earlier = self._lasting.get(self.card_at(address))
-        # A failed remapping shows in every reading, so seeing it again must not start a new outage.
+        # A GPU replaces a bad row of its memory with a spare row, which is called remapping. If that has failed once,
+        # every later reading says so. `end_outage` may have made the fault usable since, because the GPU runs programs
+        # again. The same old failure must not then start a new outage.
         is_repeated = earlier is not None and earlier.reason == reason == gpu_faults.REMAP_FAILED
         is_outage = not (usable or reason in _USABLE or is_repeated)
         if earlier is None or (earlier.usable and is_outage):

@@ -2,6 +2,9 @@
 
 The phases are work without faults, work with faults, and *settling*: the time in which the system must finish all its
 work. A *violation* is a broken invariant. A *drill* is a scripted failover of one host.
+
+The *ledger* is the simulator's copy of the database's tables in memory, which the checks read. It is not the billing
+ledger.
 """
 
 from __future__ import annotations
@@ -163,13 +166,19 @@ async def _run(
         real_s=time.perf_counter() - real_start_s,
         settled_s=settled_s,
         faults=dict(context.faults),
-        met=dict(context.frames.met + context.instances.workflows + context.pools.met),
+        met=_count_rare_situations(context),
         statements=context.server.statements,
         frames=context.frames.frames,
         commands=len(context.ledger.rows["commands"]),
         events=len(context.ledger.rows["node_events"]),
         trace=context.trace.hexdigest(),
     )
+
+
+def _count_rare_situations(context: SimulationContext) -> dict[str, int]:
+    # A state that a backup or migration has reached, such as `move-failed`, is a situation that a run should cover too.
+    workflow_states = context.instances.workflows
+    return dict(context.frames.met + workflow_states + context.pools.met)
 
 
 def _make_context(scenario: Scenario, *, seed: int, dsn: str, folder: Path) -> SimulationContext:
@@ -280,23 +289,18 @@ def _add_daemons(context: SimulationContext) -> None:
     fleet = context.scenario.fleet
     context.frames.checks_signatures = {f"d{number}" for number in range(1, fleet.daemons + 1)}
     store = MemoryStore()
-    migration_ports = context.instances.link.ports_of if context.scenario.work.live_moves else None
     for number in range(1, fleet.daemons + 1):
         daemon = BcdNode.make(f"d{number}", parts=context.node_parts, clock=SimulatedClock(loop))
         context.nodes.append(daemon)
-        if context.scenario.work.instance_every_s:
-            daemon.host = context.instances.hosts[daemon.node_id] = MemoryHost(daemon.clock, store, migration_ports)
-            # Slow enough for a crash or a newer spec to come in the middle of a step.
-            daemon.host.delays_s = {"copy": 4, "start": 1, "stop": 1, "discard": 0.5, "write": 0.05, "upload": 2}
-            if migration_ports is not None:
-                daemon.host.delays_s |= {"copy": 1, "send": 1, "paused_ms": 0.5, "finish": 1, "resume": 0.5}
+        if context.scenario.work.pool_every_s or context.scenario.drill:
+            daemon.host = _pooled_host(context, daemon, address=f"10.0.{number // 200}.{number % 200 + 1}")
+        elif context.scenario.work.instance_every_s:
+            daemon.host = _host_with_local_disks(context, daemon, store)
         if context.scenario.work.gpu_fault_every_s:
             gpus = failing_gpus.WitnessedGpus(4, seed=daemon.node_id, now_ms=context.server.now_ms)
             daemon.gpus = context.bookings.nodes[daemon.node_id] = gpus
         elif context.scenario.work.booking_every_s:
             daemon.gpus = context.bookings.nodes[daemon.node_id] = MemoryGpus(4, seed=daemon.node_id)
-        if context.scenario.work.pool_every_s or context.scenario.drill:
-            daemon.host = _pooled_host(context, daemon, address=f"10.0.{number // 200}.{number % 200 + 1}")
 
 
 def _add_storage_agents(context: SimulationContext) -> None:
@@ -311,12 +315,25 @@ def _add_storage_agents(context: SimulationContext) -> None:
         context.frames.checks_signatures.add(agent.node_id)
 
 
+def _host_with_local_disks(context: SimulationContext, daemon: BcdNode, store: MemoryStore) -> MemoryHost:
+    # The link stands for the tunnels between the hosts, over which live migrations run.
+    migration_link = context.instances.link
+    live_moves = context.scenario.work.live_moves
+    host = MemoryHost(daemon.clock, store, moving=migration_link.ports_of if live_moves else None)
+    # Slow enough for a crash or a newer spec to come in the middle of a step.
+    host.delays_s = {"copy": 4, "start": 1, "stop": 1, "discard": 0.5, "write": 0.05, "upload": 2}
+    if live_moves:
+        host.delays_s |= {"copy": 1, "send": 1, "paused_ms": 0.5, "finish": 1, "resume": 0.5}
+    context.instances.hosts[daemon.node_id] = host
+    return host
+
+
 def _pooled_host(context: SimulationContext, daemon: BcdNode, *, address: str) -> MemoryHost:
-    link, ceph = context.instances.link, context.pools.ceph
+    migration_link, ceph = context.instances.link, context.pools.ceph
     # Run the pool's checks whenever a live migration resumes a guest.
-    link.resumed = context.pools.look
+    migration_link.resumed = context.pools.look
     ceph.latency_s = _latency_sampler(context.rng, context.scenario.times.network_ms)
-    host = MemoryHost(daemon.clock, moving=link.ports_of, ceph=ceph, address=address)
+    host = MemoryHost(daemon.clock, moving=migration_link.ports_of, ceph=ceph, address=address)
     host.delays_s = {"copy": 2, "start": 1, "stop": 1, "write": 0.05, "send": 1, "finish": 1, "resume": 0.5}
     context.instances.hosts[daemon.node_id] = context.pools.hosts[daemon.node_id] = host
     return host
@@ -369,7 +386,8 @@ async def _phases(context: SimulationContext, drill: FailoverDrill | None) -> fl
         _check_no_fault_has_raised(context)
     if context.violations.found:
         return None
-    # Settling. To save time, only some drills go on to this phase.
+    # Settling. To save time, only some drills go on to this phase. The scenario gives a probability for that, and
+    # `drawn` holds what this run's seed has chosen.
     if drill is not None and not drill.drawn.settles:
         return 0  # no time, but not None, which would mean a violation
     context.log("no more faults")
