@@ -76,7 +76,7 @@ class SimulationContext:
     trace: hashlib._Hash = field(default_factory=hashlib.sha256)
     """A hash of all log lines and committed changes. Two runs with the same seed must give the same hash."""
     running_faults: set[asyncio.Future[None]] = field(default_factory=set)
-    fault_errors: list[BaseException] = field(default_factory=list)
+    fault_errors: list[BaseException] = field(default_factory=list, init=False)
     """What faults have raised. Each is a bug of the simulator."""
     certificate_ends: dict[str, int] = field(default_factory=dict)
     """The expiry of each issued certificate by serial, including those that a restored database has lost."""

@@ -152,9 +152,11 @@ async def _run(
             await instance_work.enable_hosts(context)
             await address_work.add_network(context)
             await pool_work.add_pool(context)
-            settled_s = await _phases(context, drill)
-            violations = tuple(context.violations.found)
-            await _end_processes(context)
+            try:
+                settled_s = await _phases(context, drill)
+                violations = tuple(context.violations.found)
+            finally:
+                await _end_processes(context)
     finally:
         context.server.close()
     return Outcome(
