@@ -81,6 +81,8 @@ class Node:
             real_handlers=[instance_password.create_handler, instance_snapshot.create_handler],
         )
         agent = Agent(parts, config_path=self.root / "config.toml")
+        # Otherwise SIGTERM or Ctrl-C would stop only the daemon that has started last, and the test would go on.
+        agent._signals = contextlib.nullcontext
         self.running = agent, asyncio.create_task(agent.run())
 
     async def stop(self) -> None:
