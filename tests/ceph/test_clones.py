@@ -1,4 +1,4 @@
-"""Clones that an admin has made of a disk with `rbd`, on real Ceph."""
+"""Clones and mirrors that an admin has made of a disk with `rbd`, on real Ceph."""
 
 import pytest
 import structlog.testing
@@ -6,6 +6,7 @@ import structlog.testing
 from bettercompute.daemon.storage import trash
 from tests.ceph.cluster import needs_ceph
 from tests.ceph.lab import lab
+from tests.instances.hosting_site import until
 from tests.unit.daemon.storage.agents import STATUS, disk
 
 __all__ = ["lab"]
@@ -115,3 +116,22 @@ async def test_a_protected_snapshot_stays_and_later_ones_are_removed(lab):
     left = await lab.run(disk(4, disk_id=disk_id(0), snapshots=[each | {"deleted": True} for each in wanted]))
     assert [snapshot.name for snapshot in left.disk.snapshots] == [OURS]
     assert succeeds(lab, "read", "guests/plain")
+
+
+async def test_a_deleted_disk_stays_until_its_mirroring_is_disabled(lab):
+    run = lab.ceph.run
+    mirrored, _ = [await make(lab, number) for number in range(2)]
+    run("rbd", "mirror", "pool", "enable", "guests", "image")
+    peer = run("rbd", "mirror", "pool", "peer", "add", "guests", "client.mirror@remote")
+    run("rbd", "mirror", "image", "enable", image(0), "snapshot")
+    assert succeeds(lab, "write", image(0))
+    await delete(lab, 0, 1)
+
+    with structlog.testing.capture_logs() as logs:
+        assert await purged(lab) == [1]
+    assert "`rbd mirror image disable`" in logs[0]["why"]
+    run("rbd", "mirror", "image", "disable", image(0))
+    assert await purged(lab) == [0]
+    await until(lambda: not [name for name in lab.objects() if mirrored in name])  # Ceph trims snapshots later
+    run("rbd", "mirror", "pool", "peer", "remove", "guests", peer)
+    run("rbd", "mirror", "pool", "disable", "guests")

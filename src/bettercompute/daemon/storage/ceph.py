@@ -174,7 +174,7 @@ class CephCluster:
             raise failure(outcome)
 
     async def find_dependents(self, images: Collection[Image]) -> dict[Image, str]:
-        """Return the images that a clone or an `rbd migration` still needs, each with the reason.
+        """Return the images that a clone, a mirror or an `rbd migration` still needs, each with the reason.
 
         The search covers the whole cluster, so it runs only for suspect images. If it fails, they all count as needed.
         """

@@ -31,6 +31,7 @@ _RECORDS = "bc_records"
 _DATA_POOLS = "data-pool/"
 _OBJECTS_LEFT = "objects-left/"
 _DIRECTORY = "rbd_directory"
+_RBD_MIRRORING = "rbd_mirroring"
 _RBD_TRASH = "rbd_trash"
 # In an entry of RBD's trash, the seventh byte says why the image is there.
 _IS_MIGRATING = re.compile(rb".{6}\x02", re.DOTALL)
@@ -171,11 +172,13 @@ class _Pool:
 
     def may_have_dependents(self, image_ids: list[str]) -> list[str]:
         """Return the images for which `find_dependents` is worth its cost."""
-        return [image_id for image_id in image_ids if self._is_migrating(image_id) or self._may_be_cloned(image_id)]
+        signs = (self._is_migrating, self._is_mirrored, self._may_be_cloned)
+        return [image_id for image_id in image_ids if any(sign(image_id) for sign in signs)]
 
     def find_dependents(self, image_ids: list[str]) -> dict[str, str]:
         """Return why each image must stay, if another image reads from it. No host can write what this relies on."""
         found = dict.fromkeys(filter(self._is_migrating, image_ids), "`rbd migration` has begun: commit or abort it")
+        found |= dict.fromkeys(filter(self._is_mirrored, image_ids), "it is mirrored: run `rbd mirror image disable`")
         for pool_name in self._cluster.list_pools():
             for name, parent in self._open(pool_name).list_parents():
                 why = f"flatten or remove its clone {name}; without deep-flatten, remove that clone's snapshots too"
@@ -298,6 +301,10 @@ class _Pool:
 
     def _is_migrating(self, image_id: str) -> bool:
         return any(map(_IS_MIGRATING.match, self._omap_values(_RBD_TRASH, [f"id_{image_id}"]).values()))
+
+    def _is_mirrored(self, image_id: str) -> bool:
+        """Return whether RBD mirrors an image. Its mirror snapshots would keep its data after a removal by objects."""
+        return bool(self._omap_values(_RBD_MIRRORING, [f"image_{image_id}"]))
 
     def _may_be_cloned(self, image_id: str) -> bool:
         """Return whether a header lists a clone of format 2, has a protected snapshot as format 1 needs, or is odd.
