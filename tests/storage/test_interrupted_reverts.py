@@ -147,6 +147,22 @@ async def test_a_volume_keeps_its_undo_snapshot_through_a_failed_attach_and_a_tr
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("state", ["running", "stopped"])
+async def test_a_volume_that_is_grown_before_it_is_put_back_keeps_its_size(ceph, storage, state):
+    web, before = await half_reverted(storage, ceph, "hangs")
+    await delete(storage, ceph, web)
+    await storage.ask("POST", "volumes/data/grow", {"size_bytes": 12 * GIB})
+    db = await storage.create("db", pool="fast", owner="acme")
+    if state == "stopped":
+        await storage.do(db, "stop", state)
+    await storage.ask("POST", "volumes/data/attach", {"instance": "db"})
+    await storage.becomes(db, state)
+    await volume_is(storage, "attached")
+    await ends_as(ceph, before)
+    assert ceph.image.size_bytes == 12 * GIB
+
+
+@pytest.mark.long
 async def test_a_running_vm_is_deleted_while_its_new_volume_is_put_back(ceph, storage):
     web, before = await half_reverted(storage, ceph, "hangs")
     await delete(storage, ceph, web)
@@ -243,3 +259,46 @@ async def test_an_old_host_is_not_given_a_half_reverted_volume(ceph, storage):
     await delete(storage, ceph, web)
     await storage.create("db", pool="fast", owner="acme")
     assert "too old to undo it" in await storage.refused("POST", "volumes/data/attach", {"instance": "db"})
+
+
+async def grown_during_revert(storage, kind, state):
+    """Return a VM and the image of its volume or root disk, which was grown to 12 GiB just before its rollback."""
+    await storage.add_pool(hosts=("h1",))
+    await storage.ask("POST", "volumes", {"name": "data", "size_bytes": GIB})
+    web = await storage.create("web", pool="fast", attach=[{"volume": "data"}])
+    image = storage.image(web, volume_id=web["volumes"][0]["volume_id"] if kind == "volume" else "")
+    if state == "stopped":
+        await storage.do(web, "stop", state)
+    await storage.do(web, "snapshots", state, {"name": "good"})
+    storage.block("h1", "revert")
+    await storage.ask("POST", "instances/web/revert", {"snapshot": "good"})
+    await storage.reaches("h1", "revert")
+    if kind == "volume":
+        await storage.ask("POST", "volumes/data/grow", {"size_bytes": 12 * GIB})
+    else:
+        await storage.ask("PATCH", "instances/web", {"disk_bytes": 12 * GIB, "restart": True})
+    await until(lambda: image.size_bytes == 12 * GIB)
+    storage.release("h1", "revert")
+    await storage.becomes(web, state)
+    return web, image
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["volume", "root"])
+@pytest.mark.parametrize("state", ["running", "stopped"])
+async def test_a_disk_that_is_grown_during_a_revert_boots_with_its_new_size(storage, kind, state):
+    web, image = await grown_during_revert(storage, kind, state)
+    if state == "stopped":
+        await storage.do(web, "start", "running")
+    assert image.size_bytes == 12 * GIB
+
+
+@pytest.mark.long
+async def test_a_volume_that_is_grown_during_a_revert_is_hot_plugged_with_its_new_size(storage):
+    web, image = await grown_during_revert(storage, "volume", "stopped")
+    await storage.do(web, "delete", "deleted")
+    await volume_is(storage, "detached")
+    await storage.create("db", pool="fast")
+    await storage.ask("POST", "volumes/data/attach", {"instance": "db"})
+    await volume_is(storage, "attached")
+    assert image.size_bytes == 12 * GIB

@@ -373,3 +373,15 @@ async def test_a_host_s_check_and_a_tap_that_is_cut_off_and_connected_again(mach
             await network.apply([guest])
             assert is_routed() != is_cut_off
         await network.detach(guest)
+
+
+@pytest.mark.long
+async def test_an_image_that_is_smaller_than_its_spec_is_grown_before_the_boot(host, ceph):
+    small, large = await host.disk(), await host.disk(volume_id="data", port=1)
+    guest = host.guest(small, large, volumes=[messages.InstanceVolume(volume_id="data", size_bytes=16 * MIB)])
+    await host.become(guest, STOPPED)
+    for disk, size in ((small, "8M"), (large, "32M")):
+        ceph.run("rbd", "resize", "--allow-shrink", f"--size={size}", f"guests/bc-{disk.disk_id}")
+    await host.become(guest, RUNNING)
+    for disk, size in ((small, 16), (large, 32)):
+        assert f"size {size} MiB" in ceph.run("rbd", "info", f"guests/bc-{disk.disk_id}")

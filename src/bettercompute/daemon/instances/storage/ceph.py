@@ -136,6 +136,13 @@ class Ceph:
                 query = ("qemu-img", "info", "--output=json", access.qemu_name)
                 return int(json.loads(await _run_client(*query, timeout_s=_CALL_TIMEOUT_S))["virtual-size"])
 
+    async def ensure_size(self, image: PoolImage) -> None:
+        """Grow an image that is smaller than `image.size_bytes`."""
+        if await self.size_of(image) < image.size_bytes:
+            async with self.opened(image) as access:
+                with translate_program_failure():
+                    await access.run("rbd", "resize", "--no-progress", f"--size={image.size_bytes}B", image.name)
+
     async def write(self, image: PoolImage, source: Path, source_format: str) -> None:
         """Overwrite the start of an image with a disk that has passed its checks."""
         async with self.opened(image) as access:

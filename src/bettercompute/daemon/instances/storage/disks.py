@@ -59,6 +59,10 @@ class CephDisks:
                 if not image.volume_id:  # the root disk also gets its firmware state
                     await self._save_firmware_files(image, path, await asyncio.to_thread(firmware_files.read, path))
 
+    async def ensure_size(self, image: PoolImage) -> None:
+        """Grow an image that is smaller than the spec says."""
+        await self.ceph.ensure_size(image)
+
     async def initialize_firmware(self, entry: messages.InstanceSpec, root: PoolImage) -> None:
         """Give an imported root disk its first firmware state, unless it has one. `save_firmware` stores it later."""
         path = self.path_of(entry, root)

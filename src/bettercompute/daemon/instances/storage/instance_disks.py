@@ -139,6 +139,8 @@ class InstanceDisks:
         """Make the files for the next boot, and return the disks. `fill` precedes it."""
         self._require_fill_confirmed()
         images = await self.images()
+        if not self._record.rests:
+            await self._regrow_rolled_back(images)
         async with self._firmware_lock:
             disks = await self._pools.disks.prepare(self._record.entry, images, seed)
         await self.save_firmware()
@@ -183,6 +185,7 @@ class InstanceDisks:
             await self._prepare_hot_plug(spec, new)
         plan = Plan(entry=spec, disks=self._pools.disks.attached(spec, images), tap=None)
         await self._require_reachable((new or images)[0])
+        await self._regrow_rolled_back(new)
         async with self._host.places.quick:
             for disk in plan.disks:
                 if disk.image is not None:
@@ -281,6 +284,15 @@ class InstanceDisks:
             await self._pools.disks.fetch(spec, unfilled, self._secret)
         await self.fill()
         self._require_fill_confirmed()
+
+    async def _regrow_rolled_back(self, images: Sequence[PoolImage]) -> None:
+        """Give the images the spec's sizes before a guest gets them.
+
+        A rollback undoes a growth that its host has not heard of yet, and the storage agent does not repeat it. The
+        spec with the new size may arrive after the revert has ended, or on another host, so every image is checked.
+        """
+        for image in images:
+            await self._pools.disks.ensure_size(image)
 
     async def _unplug(self, disk_ids: Collection[str]) -> None:
         """Detach volumes, and fail unless the guest releases them in time."""

@@ -51,6 +51,10 @@ class PoolDisks(Protocol):
         """Overwrite an image with its OS image or backup, durably. A root disk also gets its firmware's state."""
         ...
 
+    async def ensure_size(self, image: PoolImage) -> None:
+        """Grow an image that is smaller than the spec says. A larger one stays as it is."""
+        ...
+
     async def prepare(self, entry: messages.InstanceSpec, images: Sequence[PoolImage], seed: Seed) -> tuple[Disk, ...]:
         """Make the files for the guest's next boot, and return its disks in the order of booting."""
         ...

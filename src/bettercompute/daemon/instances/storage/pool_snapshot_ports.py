@@ -51,7 +51,7 @@ class PoolSnapshots(Protocol):
         ...
 
     async def roll_back(self, image: PoolImage, name: str) -> None:
-        """Give an image that no guest has open the content of a snapshot. It keeps its size."""
+        """Give an image that no guest has open the content of a snapshot. It ends with the size in `image`."""
         ...
 
     async def note(self, root: PoolImage) -> str:

@@ -145,6 +145,11 @@ class SimulatedPools:
         with self.ceph.now() as state:
             state.overwrite(image.name, self._content_by_disk_id.pop(image.disk_id))
 
+    async def ensure_size(self, image: PoolImage) -> None:
+        """Grow an image that is smaller than the spec says."""
+        await self._connect([image])
+        self._grow(image)
+
     async def prepare(self, entry: messages.InstanceSpec, images: Sequence[PoolImage], seed: Seed) -> tuple[Disk, ...]:  # noqa: ARG002 - guests read none
         """Return the disks."""
         await self._test_hook("prepare", entry.allocation_id)
@@ -194,9 +199,16 @@ class SimulatedPools:
             with self.ceph.now() as state:
                 state.close(f"{allocation_id}/{disk_id}")
 
-    async def grow(self, allocation_id: str, disk: Disk) -> None:  # noqa: ARG002 - guests do not look at sizes
-        """Do nothing, which may still fail or take time."""
+    async def grow(self, allocation_id: str, disk: Disk) -> None:
+        """Grow an image that is too small, as QEMU does. The guests do not look at sizes."""
         await self._test_hook("grow", allocation_id)
+        if disk.image is not None:
+            self._grow(disk.image)
+
+    def _grow(self, image: PoolImage) -> None:
+        with self.ceph.now() as state:
+            if (found := state.images.get(image.name)) is not None:
+                found.size_bytes = max(found.size_bytes, image.size_bytes)
 
     async def _connect(self, images: Sequence[PoolImage], *, needs_space: bool = False) -> None:
         """Wait until the cluster responds, and fail unless it accepts the keys of all these images."""

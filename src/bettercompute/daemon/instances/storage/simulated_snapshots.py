@@ -52,10 +52,14 @@ class SimulatedSnapshots:
             self._pools.paused.discard(allocation_id)
 
     async def roll_back(self, image: PoolImage, name: str) -> None:
-        """Give an image the content of a snapshot, even if a guest has it open."""
+        """Give an image the content of a snapshot, even if a guest has it open.
+
+        As with real Ceph, it ends with the size that the caller knows, even if the storage agent has grown it since.
+        """
         async with self._pools.opened(image, "revert") as state:
             found = state.images[image.name]
             found.content, found.writes = found.snapshots[name], found.writes + 1
+            found.size_bytes = image.size_bytes
 
     async def note(self, root: PoolImage) -> str:
         """Return the text in the image's metadata that records the progress of a revert."""

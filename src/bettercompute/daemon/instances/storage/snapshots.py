@@ -79,8 +79,7 @@ class CephSnapshots:
         await self._rbd(
             image, "snap", "rollback", "--no-progress", f"{image.name}@{name}", timeout_s=_WHOLE_IMAGE_TIMEOUT_S
         )
-        if await self._disks.ceph.size_of(image) < image.size_bytes:
-            await self._rbd(image, "resize", "--no-progress", f"--size={image.size_bytes}B", image.name)
+        await self._disks.ensure_size(image)
 
     async def note(self, root: PoolImage) -> str:
         """Return the note from the image's metadata. Empty: there is none."""
