@@ -13,7 +13,7 @@ import zlib
 
 import pytest
 
-from bettercompute.cli.instances import image_download, image_file
+from bettercompute.cli.instances import image_download, image_file, image_unpacking
 from bettercompute.cli.instances.checksum_files import Checksum
 from bettercompute.cli.instances.image_download import published_checksum
 from bettercompute.cli.instances.image_file import (
@@ -212,6 +212,19 @@ def test_a_file_of_several_streams_is_unpacked_whole(server, pack):
     packed = pack(first) + padding + pack(second) + padding
     found, content = unpacked(server, packed, sha256_of(packed), Checksum(hashlib.sha512(packed).hexdigest()))
     assert (found.sha256, found.format, content == first + second) == (sha256_of(first + second).hex, "raw", True)
+
+
+@pytest.mark.parametrize("chunk_bytes", [1, 7, 1 << 20])
+def test_a_signature_after_the_last_gzip_member_is_ignored_and_a_truncated_member_is_not(
+    server, monkeypatch, chunk_bytes
+):
+    monkeypatch.setattr(image_unpacking, "CHUNK_BYTES", chunk_bytes)
+    first, second = gzip.compress(raw()), gzip.compress(bytes(512))
+    for tail in (b"# a certificate" + b"FWx0" + bytes(12), bytes(9), bytes(9) + b"x", b"\x1fx"):
+        assert unpacked(server, first + bytes(3) + second + tail)[1] == raw() + bytes(512)
+    for length in range(1, len(second)):
+        with pytest.raises(Refused, match="cannot be unpacked"):
+            unpacked(server, first + second[:length])
 
 
 @each_packer

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gzip
 import lzma
 import shutil
 import subprocess
@@ -23,6 +22,7 @@ Unpack: TypeAlias = Callable[[IO[bytes]], Generator[bytes]]
 CHUNK_BYTES: Final = 1 << 20
 # `xz -9` needs 65 MiB, and `zstd --ultra -22` needs 128 MiB. A file may ask for gigabytes.
 _MEMORY_MIB_MAX: Final = 256
+_GZIP_MAGIC: Final = b"\x1f\x8b"
 
 
 def unpacker_for(first_bytes: bytes) -> Unpack | None:
@@ -63,12 +63,32 @@ def _xz_stream(file: IO[bytes], data: bytes) -> Generator[bytes, None, bytes]:
 
 
 def _gzip(file: IO[bytes]) -> Generator[bytes]:
-    try:
-        with gzip.GzipFile(fileobj=file, mode="rb") as unpacked:
-            while chunk := unpacked.read(CHUNK_BYTES):
-                yield chunk
-    except (gzip.BadGzipFile, EOFError, zlib.error) as error:
-        raise _damaged("gzip", str(error)) from None
+    """Unpack a gzip file, which is one or more members, with or without zero padding.
+
+    Like `gzip -d`, and unlike `gzip.open`, this ignores other data after a member. OpenWrt appends a signature.
+    """
+    unread = b""
+    while True:
+        while len(unread := unread.lstrip(b"\0")) < len(_GZIP_MAGIC) and (more := file.read(CHUNK_BYTES)):
+            unread += more
+        # A file that ends within the magic number is truncated.
+        if not (unread and _GZIP_MAGIC.startswith(unread[: len(_GZIP_MAGIC)])):
+            return
+        unread = yield from _gzip_member(file, unread)
+
+
+def _gzip_member(file: IO[bytes], data: bytes) -> Generator[bytes, None, bytes]:
+    """Unpack one member, which begins with `data` and continues in `file`. Return what was read beyond its end."""
+    member = zlib.decompressobj(wbits=31)  # the gzip format, whose checksum and length zlib verifies
+    while not member.eof:
+        if not (data := data or file.read(CHUNK_BYTES)):
+            raise _damaged("gzip", "it is truncated")
+        try:
+            yield member.decompress(data, CHUNK_BYTES)
+        except zlib.error as error:
+            raise _damaged("gzip", str(error)) from None
+        data = member.unconsumed_tail
+    return member.unused_data
 
 
 def _zstd(file: IO[bytes]) -> Generator[bytes]:
