@@ -195,6 +195,20 @@ def test_a_rollback_undoes_a_replacement_by_a_file_and_a_rejected_build_is_named
 
 
 @pytest.mark.long
+def test_a_chosen_user_is_kept_unless_the_catalogs_file_replaces_another(images, mirror, tmp_path):
+    def user_after(*options):
+        images.run("add", "debian-13", *options)
+        return images.all()["debian-13"]["default_user"]
+
+    mirror.publish_catalog("debian-13", build(75))
+    (tmp_path / "golden").write_bytes(build(76))
+    assert user_after("--mirror", mirror.url, "--default-user", "root") == "root"
+    assert user_after("--mirror", mirror.url, "--replace") == "root"
+    assert user_after("--file", tmp_path / "golden", "--replace") == "root"
+    assert user_after("--mirror", mirror.url, "--replace") == "debian"
+
+
+@pytest.mark.long
 def test_a_replacement_keeps_the_description_and_names_what_it_loses(images, tmp_path):
     def add(number, *options):
         (tmp_path / "disk").write_bytes(build(number))

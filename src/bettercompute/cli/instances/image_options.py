@@ -122,7 +122,9 @@ class AddOptions:
         """Return the request fields from a catalog entry, with some values of the existing image taking precedence."""
         fields = _catalog_fields(entry)
         is_own_file = bool(self.url or self.file)
-        kept_keys = ("title", "default_user") if is_own_file else ("title",)
+        # The user describes an account in the file, so the catalog's file does not inherit that of another file.
+        keeps_user = is_own_file or (existing and _has_catalog_file(existing, entry))
+        kept_keys = ("title", "default_user") if keeps_user else ("title",)
         for key in kept_keys:
             if key in fields and existing and existing.get(key):
                 fields[key] = existing[key]
@@ -130,6 +132,13 @@ class AddOptions:
         if existing and (level := existing.get("x86_level")):
             fields["x86_level"] = level if is_own_file else max(level, entry.x86_level)
         return fields
+
+
+def _has_catalog_file(image: Image, entry: CatalogEntry) -> bool:
+    """Return whether an image follows a catalog entry's file, at its publisher or on a mirror."""
+    if not (source := image.get("source")):
+        return False
+    return bool(source["catalog"] == entry.name or source["url"].rpartition("/")[2] == entry.url.rpartition("/")[2])
 
 
 def _catalog_fields(entry: CatalogEntry) -> dict[str, Any]:
