@@ -104,6 +104,13 @@ def test_an_unknown_key_or_property_is_named_wherever_it_is():
     assert "line 3" in said(proxmox_vm(f"{SMALL}bios = ovmf".encode()))
 
 
+def test_a_cpu_level_that_some_hosts_lack_is_named():
+    assert "its CPU is x86-64-v3" in said(small(cpu="x86-64-v3"))
+    assert "its CPU is x86-64-v4" in said(small(cpu="cputype=x86-64-v4,flags=+aes"))
+    for cpu in ("x86-64-v2-AES", "host"):
+        assert "its CPU is" not in said(small(cpu=cpu))
+
+
 def test_an_unknown_element_or_attribute_is_named_wherever_it_is():
     more = "<metadata/><features><acpi/></features><cpu><topology cores='2'/></cpu><clock><timer name='rtc'/></clock>"
     xml = DOMAIN.replace("<devices>", f"{more}<devices>").replace("redirdev bus='usb' type='spicevmc'", "video")

@@ -71,6 +71,7 @@ class Review:
         """Note all findings, and return the request that reserves the instance. None: the boot disk is unreadable."""
         vm, choices, hardware = self.vm, self.choices, self.vm.hardware
         self.warnings += vm.warnings
+        self._warn_of_cpu_level()
         self._report_lost_features()
         if vm.unknown_loader:
             problem = f"its firmware {shown(vm.unknown_loader)} may be a BIOS or UEFI"
@@ -197,6 +198,14 @@ class Review:
                 is_boot_disk = drive is self.vm.hardware.disks[0]
                 other_fix = "" if is_boot_disk else f", or leave it out with --skip-disk {drive.key}"
                 self.refusals.append(f"{drive.key}: {refusal.message}{other_fix}")
+
+    def _warn_of_cpu_level(self) -> None:
+        """Warn of a level that placement ignores. Proxmox's default, v2, is left out: every server has it."""
+        if self.vm.cpu_model in ("x86-64-v3", "x86-64-v4"):
+            self.warnings.append(
+                f"its CPU is {self.vm.cpu_model}, but the instance may be placed or recovered on a host with a lower "
+                "level: if the guest needs that level, choose such hosts with --selector"
+            )
 
     def _report_lost_features(self) -> None:
         """Refuse each feature that would be lost, or only warn of it if an option accepts the loss."""
