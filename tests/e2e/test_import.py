@@ -676,6 +676,49 @@ def test_only_the_addresses_that_no_network_has_are_dropped(old):
 
 
 @long
+def test_an_address_that_the_source_has_lost_since_the_first_copy_stops_the_switch(old, tmp_path, monkeypatch):
+    vmid = old.add(answers=ip_filter("203.0.113.22", "2001:db8::22"))
+    old.do(vmid)
+    old.change(vmid, answers=ip_filter("2001:db8::22"))
+    problem = "its configuration does not have 203.0.113.22,"
+    assert f"--finish would be refused, because {problem}" in " ".join(old.do(vmid).stderr.split())
+    for options in ((), ("--drop", "addresses")):
+        assert problem in " ".join(old.refusal(vmid, "--finish", *options).split())
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "other"))
+    assert problem in " ".join(old.refusal(vmid, "--finish").split())
+    assert old.changes() == []
+    old.do(vmid, "--finish", *(f"--address={text}" for text in (f"203.0.113.{vmid}", "203.0.113.22", "2001:db8::22")))
+    old.check_switched(vmid)
+
+
+@long
+def test_no_other_change_of_the_sources_addresses_gets_past_the_switch(old):
+    vmid = old.add()
+    old.do(vmid)
+    config = old.vm(vmid)["config"]
+    for said, changed in (
+        (f"does not have 203.0.113.{vmid},", {"ipconfig0": "ip=dhcp"}),
+        ("another --address", {"ipconfig0": "ip=203.0.113.23/24"}),
+        ("another --address", {"ipconfig0": f"{config['ipconfig0']},ip6=2001:db8::23/64"}),
+        ("in its MAC address", {"net0": "virtio=BC:24:11:99:99:23"}),
+    ):
+        old.change(vmid, config=config | changed)
+        assert said in " ".join(old.refusal(vmid, "--finish").split())
+    assert old.changes() == []
+
+
+@long
+def test_a_forgotten_seed_is_named(old, tmp_path):
+    (seed := tmp_path / "seed.iso").write_bytes(iso(SEED))
+    vmid = old.add()
+    old.do(vmid, "--seed", str(seed))
+    assert "--seed" in old.refusal(vmid, "--finish")
+    assert old.changes() == []
+    old.do(vmid, "--finish", "--seed", str(seed))
+    old.check_switched(vmid)
+
+
+@long
 def test_a_known_address_is_not_called_unknown(old):
     named, filtered = old.add({"ipconfig0": ""}), old.add({"ipconfig0": ""}, answers=ip_filter("203.0.113.9"))
     old.do(named, "--address", f"203.0.113.{named}")

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from ipaddress import ip_network
-from typing import Literal
+from typing import Final, Literal
 
 from bettercompute import telemetry
 from bettercompute.errors import Refused
@@ -43,6 +43,15 @@ from bettercompute.vms.network.addresses import Lease, leases_around
 from bettercompute.vms.states import State
 
 __all__: list[str] = []
+
+# A request does not say whether a property was read from the source or set by one of these options.
+_SOURCE_OPTIONS: Final = {
+    "further disks": "--skip-disk",
+    "devices": "--nic-name or --join",
+    "cloud-init drive": "--seed or --no-seed",
+    "firmware": "--firmware",
+    "MAC address": "--public-nic",
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -329,12 +338,11 @@ def _check_same_source(spec: messages.InstanceSpec, source: Source, *, volumes: 
         "MAC address": source.mac_address not in {"", spec.networks[0].mac_address},
     }
     if changed := [what for what, differs in differences.items() if differs]:
-        problem = f"the source has changed since its import as {spec.name} began, in its {' and '.join(changed)}"
-        raise conflict(
-            Code.CHANGED_MEANWHILE,
-            problem,
-            f"undo that or repeat the first options, or {imports.fix_for_unfinished_import(spec)}",
-        )
+        problem = f"the source differs from the first copy to {spec.name}, in its {' and '.join(changed)}"
+        options = " or ".join(_SOURCE_OPTIONS[what] for what in changed if what in _SOURCE_OPTIONS)
+        repeat = "repeat the first options" + (f", such as {options}" if options else "")
+        fix = f"{repeat}, or undo a change of the source, or {imports.fix_for_unfinished_import(spec)}"
+        raise conflict(Code.CHANGED_MEANWHILE, problem, fix)
 
 
 async def _public_ipv4s(transaction: Transaction, texts: Sequence[str]) -> list[Lease]:

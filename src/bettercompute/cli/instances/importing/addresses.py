@@ -42,6 +42,12 @@ def keepable_addresses(vm: SourceVm, ranges: Sequence[str]) -> list[str]:
     return [] if uses_ipv4 and not has_ipv4(kept) else kept
 
 
+def unconfigured_addresses(vm: SourceVm, texts: Iterable[str]) -> list[str]:
+    """Return those of these addresses that the VM's configuration does not grant."""
+    configured = _usable(default_kept_addresses(vm))
+    return [text for text in texts if _is_lost(text, configured)]
+
+
 def has_ipv4(texts: Iterable[str]) -> bool:
     """Return whether an IPv4 address or prefix is among these."""
     return any(address.version == 4 for address in _usable(texts))

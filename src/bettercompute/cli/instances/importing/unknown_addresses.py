@@ -1,5 +1,7 @@
 """Keep `--finish` from taking an IP address from a VM only because the import does not know that address.
 
+Also keep it from starting the instance with an address that the VM has given up since the first copy.
+
 The first request fixes the instance's addresses: those that it names, or else new ones. The API does not say which it
 was, so only the `ImportRecord` can, and without it an address counts as unknown.
 """
@@ -9,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from bettercompute.cli.instances.importing import addresses
+from bettercompute.cli.instances.importing import addresses, way_back
 from bettercompute.cli.instances.importing.records import ImportRecord
 from bettercompute.cli.instances.importing.review import Review
 from bettercompute.cli.instances.importing.source import Feature
@@ -18,11 +20,17 @@ __all__: list[str] = []
 
 
 def finish_obstacle(review: Review, record: ImportRecord, instance: Mapping[str, Any]) -> str:
-    """Return why the switch to this instance would cost the VM an IP address. Empty: it would not, or it may."""
+    """Return why the switch to this instance would give the VM the wrong IP addresses. Empty: it may go ahead."""
     choices, vm = review.choices, review.vm
     is_named = record.has_named_addresses and record.is_for(instance["instance_id"], review.source)
     if choices.address or is_named:
         return ""
+    if removed := _removed_addresses(review, record, instance):
+        return (
+            f"its configuration does not have {' and '.join(removed)}, which {instance['name']} got at the first copy: "
+            f"run `better-compute instances delete {instance['instance_id']}` and import it again, or, if the VM "
+            "still owns them all, name the instance's addresses with --address"
+        )
     if _lacks_ipv4_unasked(review, instance):
         fix = "give all its addresses with --address, also if it has only IPv6, or --drop addresses"
         if instance["existed"]:
@@ -50,6 +58,19 @@ def record_origin(record: ImportRecord, review: Review, instance: Mapping[str, A
         record.has_named_addresses, record.has_new_addresses = True, False
     elif record.has_new_addresses is None and Feature.ADDRESSES in review.choices.drop:
         record.has_new_addresses = True
+
+
+def _removed_addresses(review: Review, record: ImportRecord, instance: Mapping[str, Any]) -> list[str]:
+    """Return the addresses that the instance has from the source, and that the source's configuration now lacks.
+
+    The old platform may have given them to another customer. The API itself refuses an address that was added.
+    """
+    are_new = record.has_new_addresses if record.is_for(instance["instance_id"], review.source) else None
+    if are_new is None:
+        are_new = not review.addresses
+    if are_new or not instance["existed"]:
+        return []
+    return addresses.unconfigured_addresses(review.vm, way_back.list_addresses(instance))
 
 
 def _lacks_ipv4_unasked(review: Review, instance: Mapping[str, Any]) -> bool:
