@@ -3,6 +3,7 @@
 from bettercompute.controllers.rollouts import RolloutController
 from bettercompute.daemon.instances.migration.handover import RELEASED
 from bettercompute.protocol import messages
+from bettercompute.protocol.capabilities import SCRIPT
 from bettercompute.store import instance_workflows
 
 
@@ -65,6 +66,35 @@ class Patching:
         await self.work()
         if passes_check:
             await self.end_check()
+
+    async def stop_web(self):
+        """Leave h1 without a VM to migrate."""
+        await self.shop.ask("POST", "instances/web/stop")
+        await self.hosts.sign("h1")
+
+    async def begin_script(self, nodes=("h1", "h2"), **fields):
+        await self.shop.database.query("UPDATE node_sessions SET capabilities = capabilities || $1::text[]", [SCRIPT])
+        await self.begin(nodes, kind="script.root", payload={"argv": ["patch"]}, **fields)
+
+    async def scripts(self):
+        rows = await self.shop.database.query("SELECT node_id FROM commands WHERE kind = 'script.root' AND state = 1")
+        return [row["node_id"] for row in rows]
+
+    async def end_script(self, node_id, state, reason=""):
+        assert await self.shop.database.query(
+            "UPDATE commands SET state = $2, reason = $3, finished_at = compute_now()"
+            " WHERE node_id = $1 AND kind = 'script.root' AND state = 1 RETURNING id",
+            node_id,
+            state,
+            reason,
+        )
+        await self.work()
+
+    async def set_state(self, node_id, state):
+        query = self.shop.database.query
+        await query("UPDATE nodes SET state = $2, state_changed_at = compute_now() WHERE node_id = $1", node_id, state)
+        if state != "connected":
+            await query("UPDATE node_sessions SET disconnected_at = compute_now() WHERE node_id = $1", node_id)
 
     async def enabled(self):
         return [one["node_id"] for one in (await self.shop.ask("GET", "capacity"))["items"] if one["enabled"]]

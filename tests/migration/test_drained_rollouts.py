@@ -7,8 +7,9 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.capabilities import SCRIPT
 from bettercompute.store import capacity, conditions
 from tests.instances.made_up_hosts import host_room
-from tests.instances.migrating_hosts import hosts  # noqa: F401 - a fixture
+from tests.instances.migrating_hosts import hosts, linked_room  # noqa: F401 - a fixture
 from tests.instances.patching import Patching
+from tests.instances.reporting_plane import status
 from tests.instances.shop import api_context, context, folder, shop, store  # noqa: F401 - fixtures
 
 # ruff: noqa: F811 - fixtures
@@ -341,3 +342,58 @@ async def test_nobody_enables_a_host_between_its_command_and_its_check(shop, pat
     assert await patching.enabled() == ["h1"]
     await patching.end_command()
     await shop.ask("POST", "capacity/enable", request)
+
+
+@pytest.mark.parametrize(
+    ("reported", "stays"),
+    [
+        ({"reason": "download-failed"}, True),
+        ({"reason": "start-failed", "made": True, "guest_down": True}, True),
+        ({"reason": "start-failed", "made": True}, False),
+        ({"reason": "disk-full", "made": True}, False),
+    ],
+)
+async def test_a_failed_vm_stays_on_its_host_if_its_guest_surely_does_not_run(shop, hosts, patching, reported, stays):
+    await patching.stop_web()
+    await shop.order("bad", runs=False, node_id="h1")
+    await shop.work()
+    statuses = [
+        status(entry, messages.INSTANCE_STATE_FAILED, **reported)
+        if entry.name == "bad"
+        else status(entry, entry.state, made=True)
+        for entry in await hosts.entries("h1")
+    ]
+    await shop.signs("h1", *statuses, at_ms=shop.now_ms, room=linked_room("h1"), knows_assignments=True)
+    await shop.work()
+    await patching.begin()
+    await patching.work(after_s=31)
+    assert (await patching.state(), await patching.sent()) == (("running", ["h1"]) if stays else ("halted", []))
+
+
+@pytest.mark.parametrize("is_disabled_by_hand", [False, True])
+async def test_another_rollout_enables_a_host_whose_command_has_failed(shop, patching, is_disabled_by_hand):
+    await patching.begin_script(["h2"])
+    await patching.end_script("h2", 6, "exit-code")
+    assert "another rollout" in await patching.node("h2")
+    if is_disabled_by_hand:
+        await shop.ask("POST", "capacity/disable", {"node_ids": ["h2"]})
+    await patching.begin(["h2"])
+    await patching.end_command()
+    assert (await patching.state(), "h2" in await patching.enabled()) == ("succeeded", not is_disabled_by_hand)
+
+
+async def test_a_host_says_that_a_pause_holds_its_migrations(shop, patching):
+    await shop.ask("POST", "dispatch/pause", {"kind": "instance.snapshot", "reason": "bad firmware"})
+    await patching.begin(["h1"])
+    await patching.work(after_s=3600)
+    assert (await patching.state(), "bad firmware" in await patching.node()) == ("running", True)
+    await shop.ask("POST", "dispatch/resume", {"kind": "instance.snapshot"})
+    await patching.work()
+    assert ("migrating away" in await patching.node(), await patching.moves()) == (True, 1)
+
+
+async def test_nobody_is_advised_to_cancel_a_command_that_has_ended(shop, patching):
+    await patching.begin(["h2"])
+    await patching.end_command(passes_check=False)
+    refusal = await shop.refused("POST", f"{patching.path}/exclude", {"node_id": "h2"})
+    assert ("commands cancel" in refusal, "its command has ended" in refusal) == (False, True)

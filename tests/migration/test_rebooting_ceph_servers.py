@@ -213,3 +213,41 @@ async def test_lost_osds_also_hold_a_drain_and_a_second_rollout(shop, hosts, pat
     second = Patching(shop, hosts)
     await second.begin(["h2"], drain=False)
     assert ["now has 1" in await rollout.node("h2") for rollout in (patching, second)] == [True, True]
+
+
+async def resume(shop, patching, **fields):
+    await shop.ask("POST", f"{patching.path}/resume", fields)
+    await patching.work()
+
+
+@pytest.mark.parametrize("then", ["tolerated", "resume", "retry", "new rollout"])
+async def test_a_failed_script_holds_the_next_server_until_ceph_has_seen_its_reboot(shop, patching, then):
+    await patching.stop_web()
+    await patching.begin_script(max_concurrency="2", max_failures="1" if then == "tolerated" else "0")
+    await patching.end_script("h1", 6, "exit-code")
+    if then == "new rollout":
+        await shop.ask("POST", f"{patching.path}/cancel")
+        await patching.work()
+        await patching.begin_script(["h2"])
+    elif then != "tolerated":
+        await resume(shop, patching, retry_failed=then == "retry")
+    for after_s, why in ((61, "may still reboot"), (240, "has just rebooted")):
+        await patching.work(after_s=after_s)
+        await report(shop)
+        await patching.work()
+        assert (await patching.scripts(), why in await patching.node("h2")) == ([], True)
+    await patching.work(after_s=60)
+    await report(shop)
+    await patching.work()
+    assert await patching.scripts() == ["h1" if then == "retry" else "h2"]
+
+
+async def test_a_server_that_is_down_after_its_failed_script_holds_the_next_even_if_health_is_ignored(shop, patching):
+    await patching.stop_web()
+    await patching.begin_script(max_concurrency="2")
+    await patching.end_script("h1", 6, "exit-code")
+    await resume(shop, patching, ignore_ceph=True)
+    await patching.work(after_s=60)
+    await patching.set_state("h1", "disconnected")
+    await patching.work(after_s=400)
+    assert (await patching.scripts(), "h1 has disconnected" in await patching.node("h2")) == ([], True)

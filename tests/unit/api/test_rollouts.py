@@ -214,3 +214,15 @@ async def test_a_unit_of_the_host_leaves_the_others(bettercompute, clients, conn
     refused = await bettercompute("spec", "set", node, "--section", "host.telemetri", "{}")
     assert refused.exit_code == 2
     assert "one of host.k8s_join, host.telemetry" in refused.output
+
+
+async def test_a_cancel_says_how_to_stop_running_commands(bettercompute, connected_nodes, database, asked, leading):
+    detached = await bettercompute("run", "inventory.refresh", "--all", "--canary", "1", "--detach")
+    rollout_id = detached.stdout.strip()
+    assert await asked() == ["n1"]
+    await database.query("UPDATE commands SET state = 4")
+    assert (await bettercompute("dispatch", "pause", "--why", "wrong script")).exit_code == 0
+    cancelled = await bettercompute("rollouts", "cancel", rollout_id)
+    assert f"better-compute commands cancel --batch {rollout_id}" in cancelled.output
+    assert (await bettercompute("commands", "cancel", "--batch", rollout_id)).exit_code == 0
+    assert len(await database.query("SELECT FROM commands WHERE cancel_requested_at IS NOT NULL")) == 1
