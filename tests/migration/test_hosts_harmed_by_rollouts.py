@@ -123,9 +123,22 @@ async def test_no_reboot_is_awaited_of_a_script_that_never_began_or_is_not_watch
     assert await patching.scripts() == ["h2"]
 
 
-@pytest.mark.parametrize("returns", [True, False])
-@pytest.mark.parametrize("retry", [True, False])
-@pytest.mark.parametrize("drain", [True, False])
+async def test_a_retry_in_a_free_slot_waits_for_the_reboot_of_the_failed_script(shop, patching):
+    await patching.stop_web()
+    await patching.begin_script(max_concurrency="3")
+    await patching.end_script("h1", 6, "exit-code")
+    await shop.ask("POST", f"{patching.path}/resume", {"retry_failed": True, "max_concurrency": "3"})
+    await patching.work(after_s=299)
+    assert "may still reboot" in await patching.node()
+    assert "h1" not in await patching.scripts()
+    await patching.work(after_s=2)
+    assert "h1" in await patching.scripts()
+
+
+@pytest.mark.parametrize(
+    ("drain", "retry", "returns"),
+    [(True, False, False), (True, True, True), (False, False, True), (False, True, False)],
+)
 async def test_a_node_that_goes_down_after_its_failed_script_keeps_its_slot(shop, patching, drain, retry, returns):
     await patching.stop_web()
     await patching.begin_script(drain=drain, max_concurrency="1")
@@ -139,7 +152,7 @@ async def test_a_node_that_goes_down_after_its_failed_script_keeps_its_slot(shop
     if returns:
         await patching.set_state("h1", "connected")
     await patching.work(after_s=0 if returns else 11)
-    assert await patching.scripts() == ["h1" if retry and returns else "h2"]
+    assert await patching.scripts() == ["h1" if drain and retry and returns else "h2"]
     assert retry or (await patching.node()).startswith("failed exit-code")
 
 

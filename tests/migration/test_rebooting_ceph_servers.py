@@ -236,9 +236,10 @@ async def test_a_failed_script_holds_the_next_server_until_ceph_has_seen_its_reb
         await report(shop)
         await patching.work()
         assert (await patching.scripts(), why in await patching.node("h2")) == ([], True)
-    await patching.work(after_s=60)
-    await report(shop)
-    await patching.work()
+    for _ in range(2 if then == "retry" else 1):  # the start of a retry counts as the end of the last turn
+        await patching.work(after_s=61)
+        await report(shop)
+        await patching.work()
     assert await patching.scripts() == ["h1" if then == "retry" else "h2"]
 
 

@@ -346,6 +346,9 @@ def _send_action(rollout: str, action: str, body: dict[str, Any], *, api: str | 
         _print_status(client, status)
         if status["state"] == "running":
             output.note(f"to follow it: better-compute rollouts watch {status['rollout_id']}")
+        elif status["state"] == "cancelled" and status["nodes"]["running"] and status["kind"]:
+            stop = f"better-compute commands cancel --batch {status['rollout_id']}"
+            output.note(f"running commands go on: `{stop}` stops them")
 
 
 def finish(client: ApiClient, rollout: dict[str, Any], *, json: bool) -> None:

@@ -1,8 +1,9 @@
 """Watch a rollout's nodes after their change: fail the harmed ones, and count those that still occupy a slot.
 
 A *slot* is one unit of the rollout's concurrency limit. A changed node keeps its slot while it is offline, or *resting*
-in the configured pause after its change. *Canaries* are the nodes that are changed first. During the *soak* that
-follows, they must stay connected and develop no new faults.
+in the configured pause after its change. A drained host also rests while its failed script may still reboot it.
+*Canaries* are the nodes that are changed first. During the *soak* that follows, they must stay connected and develop
+no new faults.
 
 The watch goes on while a rollout is paused or halted, so that no harm is missed when it is resumed.
 """
@@ -109,8 +110,10 @@ async def watched_progress(
     await _record_harm(transaction, rollout, failed, after_harm=after_harm)
     if lost or failed or updated_memories:
         progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
-    resting, pause_ends_ms = await rollout_watch.resting(transaction, rollout, except_ids=offline_ids)
-    return replace(progress, offline=len(offline_ids), resting=resting, pause_ends_ms=pause_ends_ms)
+    awaited = await rollout_watch.awaiting_reboot(transaction, rollout, except_ids=offline_ids)
+    resting, pause_ends_ms = await rollout_watch.resting(transaction, rollout, except_ids=[*offline_ids, *awaited])
+    first_end_ms = min(filter(None, [pause_ends_ms, *awaited.values()]), default=None)
+    return replace(progress, offline=len(offline_ids), resting=resting + len(awaited), pause_ends_ms=first_end_ms)
 
 
 def _is_soaking(rollout: StoredRollout, progress: RolloutProgress, *, changed_for_ms: int) -> bool:

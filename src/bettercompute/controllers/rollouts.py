@@ -264,6 +264,7 @@ class RolloutController:
             elif isinstance(step, Requeue):
                 requeued.append(node)
         await rollouts.end_workflows(transaction, rollout, ended)
+        await rollout_watch.expect_reboots(transaction, rollout, ended)
         requeued_count = await rollouts.put_back(transaction, rollout, requeued)
         await cancel_commands(
             self._context, transaction, unanswered_command_ids, asked_by=ACTOR, why="the node did not answer in time"

@@ -38,6 +38,8 @@ class PoolHealth:
     """Some rollout has sent a server its command, and that server's turn has not ended."""
     rebooted_at_ms: int
     """When the last such turn ended."""
+    may_reboot_until_ms: int
+    """Until when a script that has failed in that turn may still reboot its server."""
     up_osd_addresses: Sequence[str]
     """An IP address appears once for each OSD that is up there."""
     rebooted_osd_addresses: Sequence[str]
@@ -67,7 +69,9 @@ def why_wait(pool: PoolHealth, *, ignores_health: bool, now_ms: int) -> str:
     """Return why no server of the pool may reboot now. Empty: one may."""
     if pool.is_rebooting:
         return "another of its Ceph servers is rebooting"
-    settled_at_ms = pool.rebooted_at_ms + SETTLE_MS
+    if now_ms < pool.may_reboot_until_ms:
+        return "a failed script may still reboot one of its Ceph servers"
+    settled_at_ms = max(pool.rebooted_at_ms, pool.may_reboot_until_ms) + SETTLE_MS
     if now_ms < settled_at_ms:
         return "one of its Ceph servers has just rebooted"
     if ignores_health or pool.has_only_old_agents:

@@ -92,6 +92,8 @@ class Facts:
     """A VM that is down waits for capacity in one of its pools, and only this turn keeps the host out of service."""
     first_check_age_ms: int | None = None
     """How long its first check has been under way. None: it has none, or that has ended."""
+    migrations_held: str = ""
+    """Why no migration may begin although the rollout runs, such as a pause of snapshots. Empty: one may."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,6 +175,12 @@ def reboot_wait_ms(kind: str, *, watch_ms: int) -> int:
     return watch_ms if _runs_program(kind) else 0
 
 
+def may_reboot_after_failure(kind: str, *, watch_ms: int, reason: str) -> bool:
+    """Return whether a command that has failed for this reason may have scheduled a reboot before it ended."""
+    never_began = reason in {"not-taken", "expired"} or reason.startswith("rejected-")
+    return reboot_wait_ms(kind, watch_ms=watch_ms) > 0 and not never_began
+
+
 def out_of_service_ms(kind: str, *, timeout_ms: int, watch_ms: int) -> int:
     """Return how long a node may be unusable once it gets a command. The timeout does not cover a reboot."""
     return timeout_ms + reboot_wait_ms(kind, watch_ms=watch_ms) + _RETURN_MS
@@ -206,6 +214,8 @@ def _leave_to_host(facts: Facts) -> EndWorkflow:
 
 def _next_step_of_drain(facts: Facts) -> Step:
     if facts.is_moving:
+        if facts.migrations_held:
+            return Drain(f"no further migration begins: {facts.migrations_held}")
         return Drain(f"its guests are migrating away: {facts.guests} left")
     if not facts.guests:
         return Send()

@@ -50,7 +50,7 @@ class WaitsFor(StrEnum):
     NODES = "nodes"
     """The waiting nodes are offline, locked or busy."""
     PAUSE = "pause"
-    """The configured pause after a node's turn has not elapsed."""
+    """The configured pause after a node's turn, or the wait for a failed script's reboot, has not elapsed."""
     CHANGED_NODES = "changed-nodes"
     """Nodes that disconnected after their change keep their slots."""
     DISPATCH = "dispatch-paused"
@@ -120,7 +120,7 @@ class RolloutProgress:
     offline: int = 0
     """Nodes that disconnected soon after their change. Each keeps its slot until it is back or has failed."""
     resting: int = 0
-    """Nodes that have finished, and keep their slot until the configured pause after their turn is over."""
+    """Nodes that have finished, and keep their slot for the configured pause, or for a failed script's reboot."""
     pause_ends_ms: int | None = None
     """When the first of these pauses ends."""
     restored: bool = False

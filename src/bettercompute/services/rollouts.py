@@ -244,10 +244,17 @@ async def exclude(context: ServiceContext, *, rollout_id: str, node_id: str, ask
             if state == WorkflowState.RUNNING and rollout.type in ON_MACHINES:
                 fix = f": `better-compute machines cancel {node_id}` stops it"
             elif state == WorkflowState.RUNNING and command_id:
-                fix = f": `better-compute commands cancel {command_id}` stops it"
+                fix = await _advice_on_command(transaction, command_id)
             raise refuse(Reason.CONFLICT, f"node {node_id} cannot be excluded, because its state is {state}{fix}")
         await rollouts.touch(transaction, rollout_id=rollout_id)
         await _audit(context, transaction, "rollout.exclude", rollout_id, asked_by, {"node": node_id})
+
+
+async def _advice_on_command(queries: Queries, command_id: str) -> str:
+    command = await commands.get(queries, command_id=command_id)
+    if command is None or command.state in TERMINAL:  # a drained host still awaits its reboot and its check
+        return ": its command has ended, so exclude it once `better-compute rollouts nodes` shows its result"
+    return f": `better-compute commands cancel {command_id}` stops it"
 
 
 async def _stop_watching(transaction: Transaction, rollout: StoredRollout, *, node_id: str, workflow_id: str) -> None:

@@ -13,13 +13,13 @@ from typing import Final
 
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS
-from bettercompute.rollouts.draining import may_reboot_node
+from bettercompute.rollouts.draining import may_reboot_after_failure, may_reboot_node
 from bettercompute.rollouts.pace import WATCH_MS, return_within_ms
 from bettercompute.rollouts.soak import CanaryMemory, CanarySnapshot
-from bettercompute.rollouts.workflows import ANSWER_GRACE_MS, WorkflowState
+from bettercompute.rollouts.workflows import ANSWER_GRACE_MS, WorkflowState, WorkflowType
 from bettercompute.store import json_columns
 from bettercompute.store.database import Queries, Row, Transaction
-from bettercompute.store.rollouts import StoredRollout
+from bettercompute.store.rollouts import EndedNode, StoredRollout
 
 __all__ = ["OfflineNode", "canaries", "has_steady_gateway", "offline", "remember", "resting"]
 
@@ -41,7 +41,10 @@ class OfflineNode:
     """The node id."""
     since_ms: int
     excused: bool
-    """The outage is explained: no gateway was up to reconnect to, or another command is restarting the node."""
+    """The outage is explained: no gateway was up to reconnect to, or another command is restarting the node.
+
+    A node whose script has failed is excused too, because it has its result already.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,6 +73,29 @@ async def offline(queries: Queries, rollout: StoredRollout) -> list[OfflineNode]
         restarting_kinds=_RESTARTING_KINDS,
     )
     return [OfflineNode(**dict(row)) for row in rows]
+
+
+async def expect_reboots(transaction: Transaction, rollout: StoredRollout, ended: Sequence[EndedNode]) -> None:
+    """Record that the failed scripts among these results may reboot their nodes within the rollout's watch time."""
+    workflow_ids = [
+        node.workflow_id
+        for node in ended
+        if node.state is WorkflowState.FAILED
+        and may_reboot_after_failure(rollout.kind, watch_ms=rollout.watch_ms, reason=node.reason)
+    ]
+    if workflow_ids:
+        until_ms = rollout.now_ms + rollout.watch_ms
+        await transaction.execute("rollout_watch.expect_reboots", workflow_ids=workflow_ids, until_ms=until_ms)
+
+
+async def awaiting_reboot(queries: Queries, rollout: StoredRollout, *, except_ids: Sequence[str]) -> dict[str, int]:
+    """Return by workflow id until when a drained host keeps its slot, because its failed script may reboot it."""
+    if rollout.type != WorkflowType.DRAIN:
+        return {}
+    rows = await queries.fetch(
+        "rollout_watch.may_reboot", rollout_id=rollout.rollout_id, now_ms=rollout.now_ms, except_ids=list(except_ids)
+    )
+    return {row["workflow_id"]: row["until_ms"] for row in rows}
 
 
 async def remember_boots(transaction: Transaction, workflow_ids: Sequence[str]) -> None:

@@ -529,10 +529,25 @@ async def residents_of(queries: Queries, node_id: str, *, leaves_stopped: bool) 
     ignored = (State.DELETING, State.LOST, State.IMPORTING, *_NOT_RUNNING) if leaves_stopped else (State.DELETING,)
     # A row with `part_of` is the hidden second instance of a migration.
     residents = [instance for instance in found if instance.part_of is None and instance.state not in ignored]
+    if leaves_stopped:
+        down_ids = await _failed_without_guest(queries, node_id, residents)
+        residents = [instance for instance in residents if instance.instance_id not in down_ids]
     return sorted(
         residents,
         key=lambda instance: (-len(instance.entry.device_ids), -instance.entry.memory_bytes, instance.instance_id),
     )
+
+
+async def _failed_without_guest(queries: Queries, node_id: str, residents: Sequence[Instance]) -> set[str]:
+    """Return the ids of the failed instances whose guest surely does not run. That of another may run, or be paused."""
+    failed = [instance for instance in residents if instance.state is State.FAILED]
+    host = await instances.host(queries, node_id, condition="") if failed else None
+    statuses = () if host is None or host.statement is None else host.statement.instances
+    down = {status.allocation_id for status in statuses if status.guest_down}
+    # An older bcd does not report `guest_down`, but no guest runs before its host has made its root disk.
+    return {
+        instance.instance_id for instance in failed if instance.entry.allocation_id in down or not instance.entry.made
+    }
 
 
 def _status_from_last_migration(instance: Instance, last: Workflow | None, *, since_ms: int | None) -> Leaving:

@@ -116,6 +116,12 @@ class Turn:
         """Whether none of its guests could migrate at the last step."""
         return self.phase is Phase.DRAINING and bool(self.node.data.get("is_stuck"))
 
+    @property
+    def _why_retry_waits(self) -> str:
+        """Why a reboot could interrupt the next attempt. Empty: none is expected."""
+        may_reboot = self.rollout.now_ms < self.node.data.get("may_reboot_until_ms", 0)
+        return "its failed script may still reboot it" if may_reboot else ""
+
     async def after_command(self, transaction: Transaction, step: Step) -> bool:
         """Carry out the step that was decided from the state of the node's command."""
         if isinstance(step, Requeue):
@@ -149,6 +155,7 @@ class Turn:
         nodes. Time before `paused_until_ms`, when dispatch was last paused, does not count as waiting.
         `failover_waits`: a VM waits for capacity to fail over in one of the host's pools.
         """
+        held = held or self._why_retry_waits
         facts = await self._facts(transaction, why_held=held, paused_until_ms=paused_until_ms)
         no_guest_can_migrate = facts.guests > 0 and not facts.is_moving
         # `has_company`: the rollout has disabled other hosts too. `others_progress`: one of them is not stuck.
@@ -261,6 +268,7 @@ class Turn:
         drain = await stored_drains.get(transaction, node_id)
         guests = len(await drains.residents_of(transaction, node_id, leaves_stopped=True))
         obstacle = "" if drain is None else drain.obstacle
+        verdict = await drains.ask(transaction, node_id, drain) if guests else None
         return replace(
             facts,
             customers=await self._describe_customer_use(transaction, host),
@@ -268,6 +276,7 @@ class Turn:
             is_moving=bool(guests and not obstacle) or await stored_drains.count_moves(transaction, node_id) > 0,
             obstacle=obstacle,
             awaits_memory=placement.MEMORY_IN_USE in obstacle,
+            migrations_held="" if verdict is None else verdict.message,
         )
 
     async def _check_return(self, transaction: Transaction, facts: Facts) -> tuple[str, dict[str, Any]]:
@@ -361,16 +370,24 @@ class Turn:
         context, rollout, node = self.context, self.rollout, self.node
         await self._stop_draining(transaction)
         message = step.message
+        may_reboot = self.phase is Phase.COMMAND and draining.may_reboot_after_failure(
+            rollout.kind, watch_ms=rollout.watch_ms, reason=step.reason
+        )
+        if may_reboot:
+            message += f"; a reboot by the script is awaited for {format_duration(rollout.watch_ms)} (--watch)"
         if self._is_untouched or step.state is WorkflowState.SUCCEEDED:
             await hosts.enable_after_rollout(
                 context, transaction, node.subject, rollout_id=rollout.rollout_id, asked_by=rollout.leader
             )
         elif await stored_drains.is_disabled_by_rollout(transaction, node.subject):
             message += (
-                f"; the host stays disabled until a retry succeeds, or `better-compute capacity enable {node.subject}`"
+                "; the host stays disabled until a retry or another rollout with --drain succeeds on it, "
+                f"or `better-compute capacity enable {node.subject}`"
             )
         ended = EndedNode(workflow_id=node.workflow_id, state=step.state, reason=step.reason, message=message)
         await rollouts.end_workflows(transaction, rollout, [ended])
+        if may_reboot:
+            await rollout_watch.expect_reboots(transaction, rollout, [ended])
         if step.state is WorkflowState.SUCCEEDED:
             await rollout_watch.remember_boots(transaction, [node.workflow_id])
         if step.cancel and node.command_id is not None:

@@ -8,7 +8,8 @@ SELECT p.name, p.monitors, p.server_addresses, p.degradation, coalesce(to_ms(p.d
        CASE WHEN (SELECT ended_at IS NULL FROM rollouts WHERE rollout_id = w.rollout_id)
             THEN p.rebooted_osd_addresses ELSE '{}' END AS rebooted_osd_addresses,
        coalesce(w.state = 'running' AND NOT w.data @> '{"phase": "draining"}', false) AS is_rebooting,
-       coalesce(to_ms(coalesce(w.ended_at, w.started_at)), 0) AS rebooted_at_ms
+       coalesce(to_ms(coalesce(w.ended_at, w.started_at)), 0) AS rebooted_at_ms,
+       coalesce((w.data ->> 'may_reboot_until_ms')::bigint, 0) AS may_reboot_until_ms
   FROM pools p LEFT JOIN LATERAL (SELECT * FROM workflows WHERE workflow_id = p.reboot_workflow_id LIMIT 1) w ON true
  WHERE p.fsid <> '' AND (:name::text IS NULL OR p.name = :name) ORDER BY p.name;
 

@@ -3,12 +3,13 @@
 -- name: rollout_watch.offline
 -- other: read at each step; begins at the few offline nodes, not at the many changed ones. A node is not to blame
 -- while no gateway has been up for long enough, or while an operator's command restarts it. A drained host is watched
--- until the rollout ends, because it may get its first VMs long after its turn
+-- until the rollout ends, because it may get its first VMs long after its turn. A node whose script has failed cannot
+-- fail again, so it counts only for as long as a changed one has to return
 WITH gone AS MATERIALIZED (
   SELECT n.node_id FROM nodes n
    WHERE n.state IN ('disconnected', 'unreachable') AND n.state_changed_at >= at_ms(:created_at_ms::bigint))
 SELECT w.workflow_id, w.subject, to_ms(s.disconnected_at) AS since_ms,
-       NOT EXISTS (SELECT FROM leases l WHERE l.expires_at > compute_now() AND NOT l.draining
+       w.state <> 'succeeded' OR NOT EXISTS (SELECT FROM leases l WHERE l.expires_at > compute_now() AND NOT l.draining
                       AND l.started_at < compute_now() - ms(:return_ms))
        OR EXISTS (SELECT FROM commands c WHERE c.node_id = w.subject AND c.state IN (2, 3, 4)
                      AND c.kind = ANY (:restarting_kinds::text[])
@@ -19,7 +20,20 @@ SELECT w.workflow_id, w.subject, to_ms(s.disconnected_at) AS since_ms,
  WHERE w.state = 'succeeded' AND NOT w.forgiven
    AND (w.type = 'drain' AND to_ms(s.disconnected_at) >= coalesce((w.data ->> 'reopened_ms')::bigint, 0)
         OR s.disconnected_at <= w.ended_at + ms(:watch_ms) + CASE WHEN w.canary THEN ms(:soak_ms) ELSE ms(0) END)
+    OR w.state NOT IN ('succeeded', 'running') AND to_ms(s.disconnected_at) <= (w.data ->> 'may_reboot_until_ms')::bigint
+   AND s.disconnected_at > compute_now() - ms(:return_ms)
  ORDER BY w.subject;
+
+-- name: rollout_watch.expect_reboots
+-- other: under the rollout's lock; it is in `data`, because a retry resets the workflow's end and its command
+UPDATE workflows SET data = data || jsonb_build_object('may_reboot_until_ms', :until_ms::bigint)
+ WHERE workflow_id = ANY (:workflow_ids::text[]);
+
+-- name: rollout_watch.may_reboot
+-- other: read at each step of a draining rollout; the hosts whose failed script may still reboot them
+SELECT workflow_id, (data ->> 'may_reboot_until_ms')::bigint AS until_ms FROM workflows
+ WHERE rollout_id = :rollout_id AND state IN ('failed', 'waiting', 'skipped')
+   AND (data ->> 'may_reboot_until_ms')::bigint > :now_ms::bigint AND workflow_id <> ALL (:except_ids::text[]);
 
 -- name: rollout_watch.remember_boots
 -- other: under the rollout's lock

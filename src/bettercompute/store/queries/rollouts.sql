@@ -29,13 +29,15 @@ SELECT count(*) AS rollouts FROM rollouts WHERE ended_at IS NULL AND state = 'ru
 -- name: rollouts.open_ids
 -- other: read by the controller; includes paused and halted ones only while nodes are running, or at their deadline,
 -- or if they have a soak or drained hosts to watch, or if a paused one has no machine left; leaves out followers that
--- have nothing to do
+-- have nothing to do. Each result sets `changed_at`. The other changed nodes are watched for as long after it as they
+-- can fail: one watch time to disconnect, up to another to return, and an hour that covers the usual excuses
 SELECT r.rollout_id FROM rollouts r
  WHERE r.ended_at IS NULL
    AND (r.waits_for <> 'matches' OR r.step_error <> ''
         OR NOT still_allowed(coalesce(nullif(r.changed_by, ''), r.created_by), NULL))
    AND (r.state IN ('running', 'cancelled') OR r.changed_at < compute_now() - ms(:paused_max_ms)
         OR r.soak_ms > 0 OR r.type = 'drain'
+        OR r.watch_ms > 0 AND r.changed_at > compute_now() - ms(2 * r.watch_ms) - interval '1 hour'
         OR EXISTS (SELECT FROM workflows w WHERE w.rollout_id = r.rollout_id AND w.state = 'running')
         OR r.state = 'paused' AND r.type IN ('inspect', 'check', 'deploy', 'wipe')
            AND NOT EXISTS (SELECT FROM workflows w WHERE w.rollout_id = r.rollout_id AND w.state = 'waiting'))
