@@ -374,7 +374,7 @@ async def test_public_ports_change_hosts_only_when_that_is_asked_for(shop, site,
 
 
 async def test_only_the_address_that_a_host_withholds_has_failed(shop, site):
-    await site.order("dual", "h1", network="public")
+    await site.order("dual", "h1", plan=None, network="public")
     for name, version in (("four", 4), ("six", 6)):
         await site.add(name, version=version)
         await site.assign("dual", name)
