@@ -154,6 +154,9 @@ async def test_a_shop_removes_no_backup_of_an_account_that_the_provider_has_susp
     await shop.work()
     assert await images.backups(shop.database, key)
     await done(shop, "POST", "customers/web-7/resume", who="admin")
+    assert await images.backups(shop.database, key)
+    await shop.turn_to(at(10))
+    await shop.work()
     assert not await images.backups(shop.database, key)
 
 
