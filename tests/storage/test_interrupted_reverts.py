@@ -8,7 +8,7 @@ import pytest
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.daemon.instances.storage.simulated_snapshots import SimulatedSnapshots
 from bettercompute.protocol import capabilities
-from bettercompute.store import nodes
+from bettercompute.testing import memory_host
 from tests.instances.backup_requests import back_up
 from tests.instances.hosting_site import GIB, until
 from tests.storage.failing_over import leaves
@@ -250,11 +250,10 @@ async def test_a_termination_ends_although_the_revert_keeps_failing(ceph, storag
 
 
 @pytest.mark.long
-async def test_an_old_host_is_not_given_a_half_reverted_volume(ceph, storage):
+async def test_an_old_host_is_not_given_a_half_reverted_volume(ceph, storage, monkeypatch):
+    older = tuple(name for name in memory_host.CAPABILITIES if name != capabilities.INSTANCE_REVERT_UNDO)
+    monkeypatch.setattr(memory_host, "CAPABILITIES", older)
     web, _ = await half_reverted(storage, ceph, "fails")
-    async with storage.database.transaction() as transaction:
-        removed = list(capabilities.labels([capabilities.INSTANCE_REVERT_UNDO]))
-        await nodes.change_labels(transaction, node_id="h1", source=nodes.SYSTEM, wanted={}, removed=removed)
     assert "too old to undo it" in await storage.refused("POST", "instances/web/rebuild", {})
     await delete(storage, ceph, web)
     await storage.create("db", pool="fast", owner="acme")

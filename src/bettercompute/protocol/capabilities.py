@@ -204,7 +204,7 @@ CAPABILITIES: Mapping[str, Capability] = MappingProxyType(
             Capability(HOST_MEMORY_OVERCOMMIT, "a host with libvirt", "a `--memory-factor` above 1", in_report=True),
             Capability(INSTANCE_IMPORT, "a host with libvirt and qemu-nbd", "`instances import`"),
             Capability(INSTANCE_POOL_IMPORT, "a host", "`instances import` into a storage pool"),
-            Capability(INSTANCE_REVERT_UNDO, "a host", "keeping a pooled volume whose revert was interrupted"),
+            Capability(INSTANCE_REVERT_UNDO, "a host", "a pooled volume whose revert was interrupted", in_report=True),
             Capability(INSTANCE_REBUILD_CANCEL, _INSTANCE_HOST, "`instances rebuild --cancel` before it has failed"),
         )
     }
