@@ -124,7 +124,10 @@ def switched_over(self, _taken):
     )
     vm = SimpleNamespace(hardware=SimpleNamespace(disks=[]))
     finished = {"instance_id": "x", "imported": {"finished": True}}
-    return SimpleNamespace(source=source, vm=vm, addresses=[]), self._client.post("/v1/imports", {}) | finished
+    review = SimpleNamespace(
+        source=source, vm=vm, addresses=[], choices=self._choices, keep_stopped_option=lambda _: None
+    )
+    return review, self._client.post("/v1/imports", {}) | finished
 
 
 @pytest.fixture
