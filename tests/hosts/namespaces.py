@@ -103,6 +103,11 @@ class Namespace:
         assert done.returncode == 0, f"{argv}: {done.stderr}"
         return done.stdout
 
+    def paste(self, *commands):
+        """Run shell commands as a person would, who goes on only when their new IPv6 addresses are usable."""
+        wait = 'while [ -n "$(ip -6 address show scope global tentative -dadfailed)" ]; do sleep 0.01; done'
+        self.run("timeout", "60", "sh", "-ec", "\n".join([*commands, wait]))
+
     def ip(self, *commands):
         return self.run("ip", "-batch", "-", stdin="".join(f"{_usable_at_once(command)}\n" for command in commands))
 

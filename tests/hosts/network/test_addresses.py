@@ -250,7 +250,7 @@ async def test_a_host_that_denies_a_power_gives_none_of_it(bench):
 )
 async def test_a_guest_that_ran_the_printed_command_still_connects_from_its_first_address(bench, own, prefix, peer):
     guest = await bench.start(entry(own, floating_addresses=floating(prefix)))
-    guest.run(*guest_command(ip_network(prefix)).split())
+    guest.paste(guest_command(ip_network(prefix)))
     passes(bench.router, guest, str(address_in(ip_network(prefix))), "tcp/80")
     assert passes(guest, bench.router, peer, "tcp/80") == own
     await bench.apply(later(guest.entry, floating_addresses=[]))

@@ -113,7 +113,7 @@ async def test_the_host_lets_go_of_the_old_addresses_and_the_printed_commands_se
     web = bench.enter_context(PretendedGuest(bench.host, await bench.network.attach(after), before))
     left = bench.host.run("sh", "-c", "ip route; ip -6 route; ip neighbour show proxy; nft list ruleset")
     assert [one for one in (A, A6.removesuffix("1")) if one in left] == []
-    web.run("sh", "-ec", "\n".join([*guest_commands(B), *guest_commands(B6)]))
+    web.paste(*guest_commands(B), *guest_commands(B6))
     assert (passes(bench.router, web, B), passes(web, bench.router, FAR)) == (ROUTER, B)
     assert passes(web, bench.router, FAR6, "tcp/80") == B6
 
@@ -123,7 +123,7 @@ async def test_the_printed_commands_keep_the_floating_ips(bench):
     web, kept = await bench.start(spec), [FLOATING, f"{FLOATING6}1"]
     listed = [*({"address": address, "nat": False} for address in kept), {"address": "192.0.2.121", "nat": True}]
     for address in (B, B6):
-        web.run("sh", "-ec", "\n".join(guest_commands_for_change(address, floating_addresses=listed)))
+        web.paste(*guest_commands_for_change(address, floating_addresses=listed))
     for address in kept:
         passes(bench.router, web, address)
     assert [passes(web, bench.router, peer) for peer in (FAR, FAR6)] == [B, B6]
