@@ -94,6 +94,28 @@ async def test_a_node_without_a_drain_is_watched_only_for_a_while(shop, hosts, p
     assert (await patching.node()).startswith("succeeded")
 
 
+async def report_start(shop, node_id, *, boot_id):
+    """Let a host report that it is still starting its VMs."""
+    found = await instances.of_host(shop.database, node_id, statuses=())
+    statuses = [status(one.entry, messages.INSTANCE_STATE_CHANGING, made=True, layout=1) for one in found]
+    await shop.signs(
+        node_id, *statuses, at_ms=shop.now_ms, boot_id=boot_id, room=linked_room(node_id), knows_assignments=True
+    )
+
+
+@pytest.mark.parametrize(("boot_id", "state"), [("second", "halted"), ("first", "running")])
+async def test_a_vm_that_hangs_in_its_start_counts_only_if_its_host_took_it_down(shop, patching, boot_id, state):
+    await shop.database.query("UPDATE instances SET ran_in_boot = 'first'")
+    await patching.begin(drain=False)
+    await patching.end_command()
+    await shop.turn_to(shop.now_ms + 1_000)
+    await report_start(shop, "h1", boot_id=boot_id)
+    await patching.work(after_s=590)
+    assert await patching.state() == "running"
+    await patching.work(after_s=11)
+    assert (await patching.state(), (await patching.node()).endswith("1 starting")) == (state, state == "halted")
+
+
 async def finish_move(hosts, old, new):
     """Finish a migration, and let no rollout take a step."""
     await hosts.sign(old, RELEASED)

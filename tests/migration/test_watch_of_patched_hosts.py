@@ -90,7 +90,7 @@ async def test_a_command_explains_one_reboot(shop, patching, cause):
     assert (await patching.node()).startswith("failed unstable")
 
 
-async def test_the_script_of_its_own_turn_explains_one_late_reboot(shop, patching):
+async def test_a_reboot_that_its_turn_has_missed_halts_the_rollout(shop, patching):
     await shop.database.query("UPDATE node_sessions SET capabilities = capabilities || $1::text[]", [SCRIPT])
     await patching.begin(["h2", "old"], kind="script.root", payload={"argv": ["patch"]}, pause_ms=3_600_000)
     await shop.database.query(
@@ -99,10 +99,10 @@ async def test_the_script_of_its_own_turn_explains_one_late_reboot(shop, patchin
     for after_s in (0, 301):
         await patching.work(after_s=after_s)
     await patching.end_check()
-    for boot_id, outcome in (("second", "succeeded"), ("third", "failed unstable")):
-        await reboot(shop, "h2", boot_id)
-        await patching.work()
-        assert (await patching.node("h2")).startswith(outcome)
+    await reboot(shop, "h2", "second")
+    await patching.work()
+    assert (await patching.node("h2")).startswith("failed unstable: it rebooted after its turn; if the script")
+    assert await patching.state() == "halted"
 
 
 @pytest.mark.parametrize(("kind", "minutes_ago"), [("script.root", 10), ("daemon.upgrade", 0)])

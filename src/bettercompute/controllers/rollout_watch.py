@@ -1,7 +1,7 @@
 """Watch a rollout's nodes after their change: fail the harmed ones, and count those that still occupy a slot.
 
 A *slot* is one unit of the rollout's concurrency limit. A changed node keeps its slot while it is offline, or *resting*
-in the configured pause after its change. A drained host also rests while its failed script may still reboot it.
+in the configured pause after its change. A node also rests while its failed script may still reboot it.
 *Canaries* are the nodes that are changed first. During the *soak* that follows, they must stay connected and develop
 no new faults.
 
@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import TypeAlias
 
-from bettercompute.rollouts import failing_vms, soak
+from bettercompute.rollouts import draining, failing_vms, soak
 from bettercompute.rollouts.pace import RolloutProgress, RolloutState, return_within_ms
 from bettercompute.rollouts.soak import CanaryMemory
 from bettercompute.rollouts.workflows import EndWorkflow, WorkflowState, WorkflowType
@@ -42,15 +42,18 @@ async def remember_faults(transaction: Transaction, rollout: StoredRollout, cana
         )
 
 
-async def fail_crashed_hosts(transaction: Transaction, rollout: StoredRollout, *, after_harm: AfterHarm) -> bool:
-    """Fail the drained hosts whose VMs fail, or that have rebooted without a command. Return whether there are any.
+async def fail_crashed_hosts(transaction: Transaction, rollout: StoredRollout, *, after_harm: AfterHarm | None) -> bool:
+    """Fail the changed nodes whose VMs fail, or that have rebooted without a command. Return whether there are any.
 
-    A host is empty during its turn and its soak, so a kernel or a QEMU that crashes under VMs shows only later.
+    A drained host is watched until the rollout ends: it is empty during its turn and its soak, so a kernel or a QEMU
+    that crashes under VMs shows only later.
     """
     rebooted = await rollout_watch.rebooted(transaction, rollout)
     # An `excused` reboot is not the change's fault. Store that boot, so that only a later one counts.
     await rollout_watch.remember_boots(transaction, [node.workflow_id for node in rebooted if node.excused])
     message = "it rebooted after its turn, and no command had asked for that"
+    if rollout.type == WorkflowType.DRAIN and draining.reboot_wait_ms(rollout.kind, watch_ms=rollout.watch_ms):
+        message = "it rebooted after its turn; if the script has scheduled that, begin a rollout with a longer --watch"
     failed = {
         node.subject: EndedNode(
             workflow_id=node.workflow_id, state=WorkflowState.FAILED, reason="unstable", message=message
@@ -71,10 +74,10 @@ async def watched_progress(
 ) -> RolloutProgress:
     """Record the failures of changed nodes, and return the progress of a locked rollout.
 
-    A changed node fails if it stays offline for too long, if its VMs fail, or if it is a canary and fails its soak.
+    A changed node fails if it crashes or stays offline, if its VMs fail, or if it is a canary and fails its soak.
     """
-    if rollout.type != WorkflowType.DRAIN:  # `fail_crashed_hosts` has looked at drained hosts
-        await _fail_hosts_of_failing_vms(transaction, rollout, after_harm=after_harm)
+    if rollout.type != WorkflowType.DRAIN:  # drained hosts were looked at before their turns took a step
+        await fail_crashed_hosts(transaction, rollout, after_harm=after_harm)
     progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
     # `watch_ms` is the time after its change in which a node's disconnect counts against the rollout.
     return_ms = return_within_ms(rollout.watch_ms)

@@ -59,7 +59,7 @@ from bettercompute.services import occupancy
 from bettercompute.services import rollouts as services
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.storage import brakes, reboots
-from bettercompute.services.workflow_types import WORK, machine_failures, machine_steps
+from bettercompute.services.workflow_types import WORK, machine_failures, machine_steps, script_reboots
 from bettercompute.services.workflow_types.work import ACTOR, cancel_commands
 from bettercompute.store import approvers, capacity, followers, rollout_watch, rollouts
 from bettercompute.store.database import Transaction
@@ -160,8 +160,11 @@ class RolloutController:
             return await self._step_drains(transaction, rollout, clocks), ""
         # No node starts before all results are read: a failure on the next page may exceed the limit.
         for _ in range(_STEP_RESULT_PAGES_MAX):
-            after = await self._record_results(transaction, rollout, clocks, after=after)
+            after, must_end_step = await self._record_results(transaction, rollout, clocks, after=after)
+            if must_end_step:
+                break
             if not after:  # that was the last page
+                await script_reboots.end_waits(transaction, rollout)
                 return await self._act(transaction, rollout, clocks), ""
         return True, after
 
@@ -235,8 +238,11 @@ class RolloutController:
 
     async def _record_results(
         self, transaction: Transaction, rollout: StoredRollout, clocks: Clocks, *, after: str
-    ) -> str:
-        """Record a page of the results of running nodes. Return its last node if the page was full."""
+    ) -> tuple[str, bool]:
+        """Record a page of the results of running nodes.
+
+        Return its last node if the page was full, and whether all further work must be left to the next step.
+        """
         ended: list[EndedNode] = []
         requeued: list[RunningNode] = []
         unanswered_command_ids: list[str] = []
@@ -263,15 +269,22 @@ class RolloutController:
                     unanswered_command_ids.append(node.command_id)
             elif isinstance(step, Requeue):
                 requeued.append(node)
+        ended_ids = {node.workflow_id for node in ended}
+        finished = [node for node in page if node.workflow_id in ended_ids]
+        rebooting = await script_reboots.record(transaction, rollout, finished)
+        # A node that its script reboots keeps running until it is back. But a failure must count at once.
+        rebooting_ids = {node.workflow_id for node in rebooting}
+        ended = [node for node in ended if node.workflow_id not in rebooting_ids or node.state is WorkflowState.FAILED]
         await rollouts.end_workflows(transaction, rollout, ended)
         await rollout_watch.expect_reboots(transaction, rollout, ended)
         requeued_count = await rollouts.put_back(transaction, rollout, requeued)
         await cancel_commands(
             self._context, transaction, unanswered_command_ids, asked_by=ACTOR, why="the node did not answer in time"
         )
-        if ended or requeued_count:
+        if finished or requeued_count:
             await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
-        return page[-1].subject if len(page) == _STEP_NODES_MAX else ""
+        must_end_step = await script_reboots.protect_ceph(transaction, rollout, rebooting)
+        return page[-1].subject if len(page) == _STEP_NODES_MAX else "", must_end_step
 
     async def _give_up_on_offline(self, transaction: Transaction, rollout: StoredRollout) -> bool:
         """Give up on a page of offline nodes, except recently disconnected ones. Return whether the page was full."""

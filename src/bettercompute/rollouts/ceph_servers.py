@@ -39,7 +39,7 @@ class PoolHealth:
     rebooted_at_ms: int
     """When the last such turn ended."""
     may_reboot_until_ms: int
-    """Until when a script that has failed in that turn may still reboot its server."""
+    """Until when the script of that turn may still reboot its server, although the turn has ended."""
     up_osd_addresses: Sequence[str]
     """An IP address appears once for each OSD that is up there."""
     rebooted_osd_addresses: Sequence[str]
@@ -70,7 +70,7 @@ def why_wait(pool: PoolHealth, *, ignores_health: bool, now_ms: int) -> str:
     if pool.is_rebooting:
         return "another of its Ceph servers is rebooting"
     if now_ms < pool.may_reboot_until_ms:
-        return "a failed script may still reboot one of its Ceph servers"
+        return "a script may still reboot one of its Ceph servers"
     settled_at_ms = max(pool.rebooted_at_ms, pool.may_reboot_until_ms) + SETTLE_MS
     if now_ms < settled_at_ms:
         return "one of its Ceph servers has just rebooted"

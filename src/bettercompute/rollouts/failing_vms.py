@@ -18,6 +18,8 @@ RECENT_MS: Final = 3_600_000
 """Crashes count together only within this time. Over a long rollout, unrelated ones would add up."""
 ARRIVAL_MS: Final = 10 * 60_000
 """A VM that crashes or fails this soon after its migration counts against the drain."""
+HUNG_MS: Final = 10 * 60_000
+"""A VM that is still `starting` this long after its host's reboot or its migration counts as stranded."""
 HISTORY_MS: Final = 24 * 3_600_000
 """A VM does not count if it had crashed within this time before the change or the migration."""
 
@@ -36,7 +38,7 @@ class FailingVm:
     owner: str
     """Empty: it belongs to no customer."""
     reason: str
-    """Why it is `failed`, or `crashed` if it is in another state by now."""
+    """Why it is `failed`, `starting` if it hangs there, or `crashed` if it is in another state by now."""
     is_down: bool
     """It has an outage that has not ended."""
 

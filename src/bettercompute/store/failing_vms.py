@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, fields
 
-from bettercompute.rollouts.failing_vms import ARRIVAL_MS, HISTORY_MS, RECENT_MS, FailingVm
+from bettercompute.rollouts.failing_vms import ARRIVAL_MS, HISTORY_MS, HUNG_MS, RECENT_MS, FailingVm
 from bettercompute.store.database import Queries, Row
 from bettercompute.store.rollouts import StoredRollout
 
@@ -34,6 +34,7 @@ async def on_changed_hosts(queries: Queries, rollout: StoredRollout) -> list[Cha
         watch_ms=rollout.watch_ms,
         soak_ms=rollout.soak_ms,
         recent_ms=RECENT_MS,
+        hung_ms=HUNG_MS,
         history_ms=HISTORY_MS,
     )
     hosts: dict[str, ChangedHost] = {}

@@ -25,6 +25,8 @@ __all__ = ["OfflineNode", "canaries", "has_steady_gateway", "offline", "remember
 
 _RESTARTING_KINDS: Final = [kind.name for kind in KINDS.values() if kind.self_terminating]
 _REBOOTING_KINDS: Final = [name for name in KINDS if may_reboot_node(name)]
+# The last stored heartbeat of a node that crashes at once can be older than the rollout.
+_HEARTBEAT_LAG_MS: Final = 5 * 60_000
 # Canaries are read in pages, because each row has a whole status report.
 _CANARIES_PAGE_ROWS: Final = 500
 # In an outage of a site, at least this many nodes without the change go down within this time of a changed one.
@@ -49,13 +51,13 @@ class OfflineNode:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RebootedNode:
-    """A drained node that has booted again since its turn."""
+    """A changed node that has booted again since its turn."""
 
     workflow_id: str
     subject: str
     """The node id."""
     excused: bool
-    """A command may have caused the reboot, or it came between the rollout's end and its reopening."""
+    """A command or the node's customer may have caused the reboot, or it came before the rollout was reopened."""
 
 
 async def offline(queries: Queries, rollout: StoredRollout) -> list[OfflineNode]:
@@ -83,17 +85,78 @@ async def expect_reboots(transaction: Transaction, rollout: StoredRollout, ended
         if node.state is WorkflowState.FAILED
         and may_reboot_after_failure(rollout.kind, watch_ms=rollout.watch_ms, reason=node.reason)
     ]
+    await allow_for_reboots(transaction, rollout, workflow_ids)
+
+
+async def allow_for_reboots(transaction: Transaction, rollout: StoredRollout, workflow_ids: Sequence[str]) -> None:
+    """Record that these ended turns may reboot their nodes within the watch time, from any scheduled reboot on."""
     if workflow_ids:
-        until_ms = rollout.now_ms + rollout.watch_ms
-        await transaction.execute("rollout_watch.expect_reboots", workflow_ids=workflow_ids, until_ms=until_ms)
+        await transaction.execute(
+            "rollout_watch.expect_reboots",
+            workflow_ids=list(workflow_ids),
+            now_ms=rollout.now_ms,
+            watch_ms=rollout.watch_ms,
+        )
+
+
+async def results(queries: Queries, workflow_ids: Sequence[str]) -> dict[str, bytes]:
+    """Return the serialized results of these workflows' commands, by workflow id."""
+    rows = await queries.fetch("rollout_watch.results", workflow_ids=list(workflow_ids))
+    return {row["workflow_id"]: row["result"] or b"" for row in rows}
+
+
+async def schedule_reboots(
+    transaction: Transaction, rollout: StoredRollout, *, due_ms: Mapping[str, int], notes: Mapping[str, str]
+) -> None:
+    """Store when scripts reboot their nodes, and the message of each. Both are given by workflow id."""
+    if due_ms:
+        await transaction.execute(
+            "rollout_watch.schedule_reboots",
+            workflow_ids=list(due_ms),
+            due_ms=list(due_ms.values()),
+            messages=[notes[workflow_id] for workflow_id in due_ms],
+            revision=rollout.revision + 1,
+        )
+
+
+async def mark_rebooting(transaction: Transaction, *, rollout_id: str) -> None:
+    """Set a rollout's `reboots_since_ms`, unless it is set."""
+    await transaction.execute("rollout_watch.mark_rebooting", rollout_id=rollout_id)
+
+
+async def started_unchecked(queries: Queries, rollout: StoredRollout) -> list[str]:
+    """Return the running nodes that started before the rollout learned that its script reboots them."""
+    if (since_ms := rollout.reboots_since_ms) is None:
+        return []
+    rows = await queries.fetch("rollout_watch.started_unchecked", rollout_id=rollout.rollout_id, since_ms=since_ms)
+    return [row["subject"] for row in rows]
+
+
+async def finished_waits(queries: Queries, rollout: StoredRollout, *, are_slots_needed: bool) -> dict[str, bool]:
+    """Return the workflows that need wait no longer for their script's reboot, and whether each node has rebooted.
+
+    A wait ends without a reboot if that is long overdue, or if no node is left that needs the slot.
+    """
+    rows = await queries.fetch(
+        "rollout_watch.finished_waits",
+        rollout_id=rollout.rollout_id,
+        overdue_ms=rollout.now_ms - ANSWER_GRACE_MS,
+        are_slots_needed=are_slots_needed,
+    )
+    return {row["workflow_id"]: row["has_rebooted"] for row in rows}
 
 
 async def awaiting_reboot(queries: Queries, rollout: StoredRollout, *, except_ids: Sequence[str]) -> dict[str, int]:
-    """Return by workflow id until when a drained host keeps its slot, because its failed script may reboot it."""
-    if rollout.type != WorkflowType.DRAIN:
+    """Return by workflow id until when a node keeps its slot, because its failed script may reboot it."""
+    drains = rollout.type == WorkflowType.DRAIN
+    if not drains and rollout.reboots_since_ms is None:
         return {}
     rows = await queries.fetch(
-        "rollout_watch.may_reboot", rollout_id=rollout.rollout_id, now_ms=rollout.now_ms, except_ids=list(except_ids)
+        "rollout_watch.may_reboot",
+        rollout_id=rollout.rollout_id,
+        now_ms=rollout.now_ms,
+        except_ids=list(except_ids),
+        tries_min=0 if drains else 1,  # a retry resets the tries of a drained host
     )
     return {row["workflow_id"]: row["until_ms"] for row in rows}
 
@@ -105,11 +168,19 @@ async def remember_boots(transaction: Transaction, workflow_ids: Sequence[str]) 
 
 
 async def rebooted(queries: Queries, rollout: StoredRollout) -> list[RebootedNode]:
-    """Return the changed nodes that have rebooted since `remember_boots` stored their boot ids."""
-    if not rollout.watch_ms:
+    """Return the changed nodes that have rebooted within the rollout's watch time, or at any time if drained."""
+    if not rollout.watches_boots:
         return []
+    since_ms = rollout.created_at_ms - _HEARTBEAT_LAG_MS
+    if rollout.type != WorkflowType.DRAIN:  # a node that went down earlier was seen by an earlier step, or is `lost`
+        since_ms = max(since_ms, rollout.now_ms - 2 * return_within_ms(rollout.watch_ms))
     rows = await queries.fetch(
-        "rollout_watch.rebooted", rollout_id=rollout.rollout_id, rebooting_kinds=_REBOOTING_KINDS, delay_ms=WATCH_MS
+        "rollout_watch.rebooted",
+        rollout_id=rollout.rollout_id,
+        since_ms=since_ms,
+        watch_ms=rollout.watch_ms,
+        rebooting_kinds=_REBOOTING_KINDS,
+        delay_ms=WATCH_MS,
     )
     return [RebootedNode(**dict(row)) for row in rows]
 

@@ -17,7 +17,7 @@ from bettercompute.delivery.selectors import Requirement
 from bettercompute.protocol.statuses import Reason
 from bettercompute.protocol.versions import UPGRADE_KIND
 from bettercompute.rollouts.pace import RolloutProgress
-from bettercompute.rollouts.workflows import INSTALLS_RELEASE, READS_REPORT, WorkflowState
+from bettercompute.rollouts.workflows import INSTALLS_RELEASE, ON_MACHINES, READS_REPORT, WorkflowState
 from bettercompute.store import channels, json_columns
 from bettercompute.store.database import Queries, Row, Transaction
 from bettercompute.store.errors import Conflict, StatementFailed
@@ -126,6 +126,14 @@ class StoredRollout(RolloutTerms):
     """It was open in a restored backup, and nobody has resumed it since."""
     ignores_ceph: bool = False
     """An operator lets it reboot Ceph servers whatever the cluster's health."""
+    reboots_since_ms: int | None = None
+    """When a node first reported that the script reboots it. None: none has, or the rollout drains its hosts."""
+
+    @property
+    def watches_boots(self) -> bool:
+        """Whether a changed node fails if it reboots unexpectedly."""
+        # A follower changes nodes that have just joined, and whose provisioning often ends with a reboot.
+        return self.watch_ms > 0 and self.follows is None and self.type not in ON_MACHINES
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -472,6 +480,7 @@ async def end_workflows(transaction: Transaction, rollout: StoredRollout, ended:
             states=[node.state.value for node in page],
             reasons=[node.reason for node in page],
             messages=[node.message for node in page],
+            remembers_boots=rollout.watches_boots,
             revision=rollout.revision + 1,
         )
 

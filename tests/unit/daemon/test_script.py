@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import getpass
 import os
 from collections.abc import AsyncIterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -13,6 +15,7 @@ from bettercompute.daemon.access import AccessSettings
 from bettercompute.daemon.commands.process_groups import session_is_alive
 from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.handlers import script_root, script_run
+from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.delivery.commands import CommandState
 from bettercompute.pki import quorum
 from bettercompute.pki.trust import CommandRoot
@@ -64,6 +67,45 @@ async def test_an_exit_code_is_a_failure_that_shows_its_output(bench: HandlerBen
     assert ended.message == "the program ended with exit code 3"
     found = result(ended)
     assert (found.exit_code, found.stdout.data, found.stderr.data) == (3, b"out\n", b"err\n")
+
+
+def schedule(at_s: int, mode: str = "reboot") -> str:
+    return f"printf 'USEC={at_s}000000\\nMODE={mode}\\n' > run/systemd/shutdown/scheduled"
+
+
+@pytest.mark.parametrize(
+    ("before", "script", "expected"),
+    [
+        ("", "true", None),
+        ("", schedule(1_060), 60),
+        ("", schedule(1_060, "kexec") + "; exit 1", 60),
+        ("", schedule(999), 0),
+        ("", schedule(1_060, "dry-reboot"), None),
+        ("", schedule(1_060, "poweroff"), None),
+        (schedule(9_000), "true", None),
+        (schedule(9_000), schedule(1_060), 60),
+        ("", "echo 'echo b true' >> busctl", 0),
+        ("", "echo 'echo stopping' >> systemctl", 0),
+    ],
+)
+async def test_the_result_says_when_the_script_reboots_the_machine(tmp_path, monkeypatch, before, script, expected):
+    for folder in ("system", "shutdown"):
+        (tmp_path / "run/systemd" / folder).mkdir(parents=True)
+    for name in ("busctl", "systemctl"):
+        (tmp_path / name).write_text("#!/bin/sh\n")
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    root = replace(HostRoot.live(), folder=tmp_path)
+
+    def create_handler(dependencies):
+        monkeypatch.setattr(type(dependencies.world.clock), "now_ms", lambda _: 1_000_000)
+        return script_run.create_handler(replace(dependencies, root=lambda: root))
+
+    config = DaemonConfig(access=AccessSettings(user=getpass.getuser()))
+    async with handler_bench(tmp_path, config, create_handler, authority=SIGNED) as bench:
+        for text in (before or "true", script):
+            found = result(await bench.run("script.run", argv("sh", "-c", text, directory=str(tmp_path))))
+    assert (found.reboot_in_s if found.HasField("reboot_in_s") else None) == expected
 
 
 async def test_a_signal_is_an_exit_code_as_a_shell_has_it(bench: HandlerBench) -> None:

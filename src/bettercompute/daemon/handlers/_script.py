@@ -13,8 +13,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
+from bettercompute.daemon import shutdowns
 from bettercompute.daemon.access import HostUser, base_environment, check_op, user_for
 from bettercompute.daemon.handlers import HandlerCancelled, HandlerContext, HandlerFailed, ProgramOutcome
+from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.output_files import OutputFile, OutputFiles
 from bettercompute.daemon.program_ends import exit_status, explain_start_failure
 from bettercompute.daemon.script_files import script_file
@@ -29,15 +31,17 @@ from bettercompute.text.left_running import distinct_names
 ROOT_KIND: Final = "script.root"
 _USER_KIND: Final = "script.user"
 _SHELL: Final = "/bin/sh"
+_UINT32_MAX: Final = 2**32 - 1
 _VARIABLE_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
 
 
 class Script:
     """The handler for `script.run`, `script.user` and `script.root`."""
 
-    def __init__(self, kind: str, *, authority: Callable[[], CommandAuthority]) -> None:
+    def __init__(self, kind: str, *, authority: Callable[[], CommandAuthority], root: Callable[[], HostRoot]) -> None:
         self.kind = kind
         self._authority = authority
+        self._root = root
 
     async def run(self, context: HandlerContext) -> bytes:
         """Run the program and return the serialized `ScriptResult`. A failure by exit code also carries that result."""
@@ -50,6 +54,7 @@ class Script:
         await asyncio.to_thread(files.prune, now_ms=context.world.clock.now_ms())  # the output of earlier commands
         stdout = OutputFile(files.path(context.command_id, stderr=False))
         stderr = OutputFile(files.path(context.command_id, stderr=True))
+        earlier_reboot_ms = await shutdowns.scheduled_reboot_ms(self._root())
         with _script_file(payload.script, context.state_dir, user) as script_path:
             # Without a script, `argv` is the whole command line. With one, it holds the script's arguments.
             interpreter = [] if script_path is None else _interpreter_argv(payload.script, script_path)
@@ -85,7 +90,17 @@ class Script:
                 if script_path is None and isinstance(error, FileNotFoundError):
                     sentence += "; to send a script from your machine, use `script --file`"
                 raise HandlerFailed(reason, sentence) from None
-        return await self._encode_outcome(outcome, user, stdout=stdout, stderr=stderr)
+        reboot_in_s = await self._reboot_in_s(context, earlier_reboot_ms=earlier_reboot_ms)
+        return await self._encode_outcome(outcome, user, stdout=stdout, stderr=stderr, reboot_in_s=reboot_in_s)
+
+    async def _reboot_in_s(self, context: HandlerContext, *, earlier_reboot_ms: int | None) -> int | None:
+        """Return how soon the program reboots the machine. None: it does not, as far as systemd knows."""
+        root = self._root()
+        reboot_ms = await shutdowns.scheduled_reboot_ms(root)
+        # A reboot that was scheduled already, such as the nightly one of unattended-upgrades, must hold no rollout.
+        if reboot_ms is not None and reboot_ms != earlier_reboot_ms:
+            return min(max(0, reboot_ms - context.world.clock.now_ms()) // 1000, _UINT32_MAX)
+        return 0 if await shutdowns.has_begun(root) else None
 
     async def _user(self, context: HandlerContext, name: str) -> HostUser:
         """Return the user that the program runs as, if this host and its trust bundle allow it."""
@@ -112,7 +127,13 @@ class Script:
         return user
 
     async def _encode_outcome(
-        self, outcome: ProgramOutcome, user: HostUser, *, stdout: OutputFile, stderr: OutputFile
+        self,
+        outcome: ProgramOutcome,
+        user: HostUser,
+        *,
+        stdout: OutputFile,
+        stderr: OutputFile,
+        reboot_in_s: int | None,
     ) -> bytes:
         exit_code = exit_status(outcome.exit_code)
         result = messages.ScriptResult(
@@ -122,6 +143,7 @@ class Script:
             user=user.name,
             ended_processes=len(outcome.left_running),
             ended_process_names=distinct_names(outcome.left_running),
+            reboot_in_s=reboot_in_s,
         )
         encoded = encode_result(KINDS[self.kind], result)
         if exit_code:

@@ -8,4 +8,4 @@ from bettercompute.daemon.handlers._script import Script
 
 def create_handler(dependencies: HandlerDependencies) -> Handler:
     """Return the handler of this module's kind."""
-    return Script("script.root", authority=dependencies.authority)
+    return Script("script.root", authority=dependencies.authority, root=dependencies.root)

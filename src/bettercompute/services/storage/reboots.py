@@ -21,6 +21,8 @@ _STATUS_EVERY_MS: Final = 20_000
 
 def may_reboot(rollout: StoredRollout) -> bool:
     """Return whether any of a rollout's nodes can have to wait for Ceph."""
+    if rollout.reboots_since_ms is not None:
+        return True
     return ceph_servers.may_reboot(rollout.kind, drains=rollout.type == WorkflowType.DRAIN, watch_ms=rollout.watch_ms)
 
 
@@ -39,13 +41,18 @@ async def hold_back(
     if not may_reboot(rollout) or not (listed := await pool_health.list_all(transaction)):
         return {}
     offline = [node.subject for node in await rollout_watch.offline(transaction, rollout)]
-    addresses = await _addresses_of(transaction, [*offline, *(node.subject for node in nodes)])
+    unchecked = await rollout_watch.started_unchecked(transaction, rollout)
+    addresses = await _addresses_of(transaction, [*offline, *unchecked, *(node.subject for node in nodes)])
     served = {
         node_id: [pool for pool in listed if ceph_servers.may_serve(pool, own, ignores_health=rollout.ignores_ceph)]
         for node_id, own in addresses.items()
     }
     # This needs no status, so it also protects a rollout that ignores Ceph's health.
     why_by_pool = {
+        pool.name: f"the script may reboot its Ceph server {node_id}"
+        for node_id in unchecked
+        for pool in served[node_id]
+    } | {
         pool.name: f"its Ceph server {node_id} has disconnected after its reboot"
         for node_id in offline
         for pool in served[node_id]
@@ -68,6 +75,19 @@ async def hold_back(
         if not slots:
             break
     return held
+
+
+async def record_unchecked(transaction: Transaction, nodes: Sequence[RunningNode]) -> None:
+    """Make all rollouts wait for the Ceph servers among these nodes, whose reboot did not pass `hold_back`."""
+    if not (listed := await pool_health.list_all(transaction)):
+        return
+    addresses = await _addresses_of(transaction, [node.subject for node in nodes])
+    for pool in listed:
+        for node in nodes:
+            own = addresses[node.subject]
+            if ceph_servers.may_serve(pool, own, ignores_health=False):
+                await pool_health.set_rebooting(transaction, pool.name, workflow_id=node.workflow_id, addresses=own)
+                break
 
 
 async def _addresses_of(transaction: Transaction, node_ids: Sequence[str]) -> dict[str, list[str]]:

@@ -27,7 +27,7 @@ from bettercompute.services.capacity import hosts
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.migration import drains
 from bettercompute.services.storage import reboots
-from bettercompute.services.workflow_types import capacity_recheck
+from bettercompute.services.workflow_types import capacity_recheck, script_reboots
 from bettercompute.services.workflow_types.command import CommandWork, fail_incapable, send
 from bettercompute.services.workflow_types.work import ACTOR, cancel_commands
 from bettercompute.store import bookings, capacity, rollout_watch, rollouts
@@ -124,6 +124,8 @@ class Turn:
 
     async def after_command(self, transaction: Transaction, step: Step) -> bool:
         """Carry out the step that was decided from the state of the node's command."""
+        if isinstance(step, EndWorkflow):
+            await script_reboots.record(transaction, self.rollout, [self.node])
         if isinstance(step, Requeue):
             # Requeue the node and start it again at once: it keeps its concurrency slot, as its host is still disabled.
             if await rollouts.put_back(transaction, self.rollout, [self.node]):
@@ -257,7 +259,10 @@ class Turn:
             is_lost=host.is_lost,
             # A host that was unfit before its turn need not be fit after it.
             unfit=_why_unfit(host) if self.node.data.get("was_fit") else "",
-            reboot_wait_ms=draining.reboot_wait_ms(rollout.kind, watch_ms=rollout.watch_ms),
+            reboot_wait_ms=max(
+                draining.reboot_wait_ms(rollout.kind, watch_ms=rollout.watch_ms),
+                self.node.data.get("reboot_due_ms", 0) - since_ms,
+            ),
         )
         if self.phase is Phase.RETURNING or why_held or not facts.is_present:
             return facts
@@ -388,8 +393,6 @@ class Turn:
         await rollouts.end_workflows(transaction, rollout, [ended])
         if may_reboot:
             await rollout_watch.expect_reboots(transaction, rollout, [ended])
-        if step.state is WorkflowState.SUCCEEDED:
-            await rollout_watch.remember_boots(transaction, [node.workflow_id])
         if step.cancel and node.command_id is not None:
             await cancel_commands(context, transaction, [node.command_id], asked_by=ACTOR, why=step.message)
         return True

@@ -135,7 +135,7 @@ WITH turns AS MATERIALIZED (
   SELECT w.subject AS node_id, r.rollout_id
     FROM rollouts r CROSS JOIN LATERAL (
          SELECT subject, data FROM workflows WHERE rollout_id = r.rollout_id AND state = 'running' OFFSET 0) w
-   WHERE r.ended_at IS NULL AND (r.kind = 'node.reboot' OR r.type = 'drain' OR r.skip_occupied)
+   WHERE r.ended_at IS NULL AND (r.kind = 'node.reboot' OR r.type = 'drain' OR r.skip_occupied OR r.reboots_since IS NOT NULL)
      AND NOT w.data @> '{"phase": "draining"}'
 ), boots AS (
   SELECT boot.id, s.may_reboot, min(turns.rollout_id) AS rollout_id

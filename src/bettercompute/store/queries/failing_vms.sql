@@ -2,26 +2,37 @@
 
 -- name: failing_vms.on_changed_hosts
 -- other: read at each step; begins at the few failing VMs, not at the many changed hosts. A drained host is watched
--- until the rollout ends, as in `rollout_watch.offline`
+-- until the rollout ends, as in `rollout_watch.offline`. A VM hangs if it went down by no act of its customer, and has
+-- been `starting` for long
 WITH failures AS MATERIALIZED (
-  SELECT instance_id, node_id, since FROM outages WHERE until IS NULL AND cause = 'crashed'
+  SELECT instance_id, node_id, since, false AS hangs FROM outages WHERE until IS NULL AND cause = 'crashed'
    UNION ALL
-  SELECT instance_id, node_id, since FROM outages
+  SELECT instance_id, node_id, since, false FROM outages
    WHERE until >= greatest(at_ms(:since_ms::bigint), compute_now() - ms(:recent_ms)) AND cause = 'crashed'
    UNION ALL
-  SELECT i.instance_id, (SELECT a.node_id FROM allocations a WHERE a.allocation_id = i.allocation_id), i.state_since
-    FROM instances i WHERE i.state = 'failed' AND i.ran_in_boot IS NOT NULL AND i.state_since >= at_ms(:since_ms::bigint)),
+  SELECT i.instance_id, (SELECT a.node_id FROM allocations a WHERE a.allocation_id = i.allocation_id), i.state_since,
+         false
+    FROM instances i WHERE i.state = 'failed' AND i.ran_in_boot IS NOT NULL AND i.state_since >= at_ms(:since_ms::bigint)
+   UNION ALL
+  SELECT i.instance_id, (SELECT a.node_id FROM allocations a WHERE a.allocation_id = i.allocation_id), i.state_since,
+         true
+    FROM instances i
+   WHERE i.state = 'starting' AND i.state_since BETWEEN at_ms(:since_ms::bigint) AND compute_now() - ms(:hung_ms)
+     AND (SELECT o.cause FROM outages o WHERE o.instance_id = i.instance_id AND o.until IS NULL)
+         IN ('host-reboot', 'cold-migration', 'migration-pause')),
 watched AS MATERIALIZED (
-  SELECT DISTINCT w.workflow_id, f.node_id, w.started_at, w.ended_at, f.instance_id
+  SELECT w.workflow_id, f.node_id, w.started_at, w.ended_at, f.instance_id, bool_or(f.hangs) AS hangs
     FROM failures f
    CROSS JOIN LATERAL (SELECT * FROM workflows WHERE rollout_id = :rollout_id AND subject = f.node_id LIMIT 1) w
    WHERE w.state = 'succeeded' AND NOT w.forgiven
      AND f.since >= greatest(w.started_at, at_ms((w.data ->> 'reopened_ms')::bigint))
      AND (w.type = 'drain' AND :watch_ms::bigint > 0
           OR f.since <= greatest(w.ended_at, w.soak_restarted_at) + ms(:watch_ms)
-                        + CASE WHEN w.canary THEN ms(:soak_ms) ELSE ms(0) END))
+                        + CASE WHEN w.canary THEN ms(:soak_ms) ELSE ms(0) END)
+   GROUP BY w.workflow_id, f.node_id, w.started_at, w.ended_at, f.instance_id)
 SELECT w.workflow_id, w.node_id, to_ms(w.ended_at) AS ended_at_ms, i.instance_id, i.owner,
-       CASE WHEN i.state = 'failed' THEN i.reason ELSE 'crashed' END AS reason,
+       CASE WHEN i.state = 'failed' THEN i.reason
+            WHEN w.hangs THEN coalesce(nullif(i.reason, ''), 'starting') ELSE 'crashed' END AS reason,
        (SELECT true FROM outages o WHERE o.instance_id = i.instance_id AND o.until IS NULL) IS NOT NULL AS is_down,
        (SELECT count(*) FROM allocations a
          WHERE a.node_id = w.node_id AND a.booking_id IS NULL AND a.state <> 'ended'

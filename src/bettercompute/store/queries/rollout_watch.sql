@@ -26,14 +26,50 @@ SELECT w.workflow_id, w.subject, to_ms(s.disconnected_at) AS since_ms,
 
 -- name: rollout_watch.expect_reboots
 -- other: under the rollout's lock; it is in `data`, because a retry resets the workflow's end and its command
-UPDATE workflows SET data = data || jsonb_build_object('may_reboot_until_ms', :until_ms::bigint)
+UPDATE workflows
+   SET data = data || jsonb_build_object(
+         'may_reboot_until_ms', greatest(:now_ms::bigint, (data ->> 'reboot_due_ms')::bigint) + :watch_ms::bigint)
  WHERE workflow_id = ANY (:workflow_ids::text[]);
 
 -- name: rollout_watch.may_reboot
--- other: read at each step of a draining rollout; the hosts whose failed script may still reboot them
+-- other: read at each step of a rollout that drains or whose script reboots; the nodes whose failed script may still
+-- reboot them. With `canary` and `tries`, the index skips the many nodes that have had no turn
 SELECT workflow_id, (data ->> 'may_reboot_until_ms')::bigint AS until_ms FROM workflows
  WHERE rollout_id = :rollout_id AND state IN ('failed', 'waiting', 'skipped')
+   AND canary IN (true, false) AND tries >= :tries_min
    AND (data ->> 'may_reboot_until_ms')::bigint > :now_ms::bigint AND workflow_id <> ALL (:except_ids::text[]);
+
+-- name: rollout_watch.results
+-- other: read once for each page of finished scripts
+SELECT w.workflow_id, (SELECT result FROM commands WHERE id = w.command_id) AS result
+  FROM workflows w WHERE w.workflow_id = ANY (:workflow_ids::text[]);
+
+-- name: rollout_watch.schedule_reboots
+-- other: under the rollout's lock
+UPDATE workflows w
+   SET data = w.data || jsonb_build_object('reboot_due_ms', due.at_ms), message = due.message, revision = :revision
+  FROM unnest(:workflow_ids::text[], :due_ms::bigint[], :messages::text[]) AS due (workflow_id, at_ms, message)
+ WHERE w.workflow_id = due.workflow_id;
+
+-- name: rollout_watch.mark_rebooting
+-- other: under the rollout's lock
+UPDATE rollouts SET reboots_since = compute_now() WHERE rollout_id = :rollout_id AND reboots_since IS NULL;
+
+-- name: rollout_watch.started_unchecked
+-- other: read when a rollout whose script reboots has a free slot
+SELECT subject FROM workflows
+ WHERE rollout_id = :rollout_id AND state = 'running' AND to_ms(started_at) <= :since_ms::bigint ORDER BY subject;
+
+-- name: rollout_watch.finished_waits
+-- other: read at each step of a rollout whose script reboots; reads the running nodes
+WITH awaited AS MATERIALIZED (
+  SELECT w.workflow_id, (w.data ->> 'reboot_due_ms')::bigint AS due_ms,
+         (SELECT s.boot_id <> c.sent_boot_id FROM commands c JOIN node_sessions s USING (node_id)
+           WHERE c.id = w.command_id) IS TRUE AS has_rebooted
+    FROM workflows w WHERE w.rollout_id = :rollout_id AND w.state = 'running' AND w.data -> 'reboot_due_ms' IS NOT NULL)
+SELECT workflow_id, has_rebooted FROM awaited
+ WHERE has_rebooted OR due_ms <= :overdue_ms::bigint OR NOT :are_slots_needed::boolean
+ ORDER BY workflow_id;
 
 -- name: rollout_watch.remember_boots
 -- other: under the rollout's lock
@@ -69,19 +105,26 @@ SELECT h.node_id,
   FROM harmed h;
 
 -- name: rollout_watch.rebooted
--- other: read at each step of a draining rollout. A command explains a reboot if it was sent to any node of that
--- machine in the boot that has ended, and is the turn's own, or had not finished long before that boot's last heartbeat.
--- A boot that ended before the rollout was reopened is excused too
+-- other: read at each step; begins at the nodes that have rebooted lately, not at the many changed ones. A command
+-- explains a reboot if it was sent to any node of that machine in the boot that has ended, and had not finished long
+-- before that boot's last heartbeat. A drained host's own script does not: its turn has waited for that reboot, and the
+-- host has been open to VMs since. A boot that ended before the rollout was reopened is excused too
+WITH booted AS MATERIALIZED (
+  SELECT node_id, boot_id, seen_before_boot FROM node_sessions WHERE seen_before_boot >= at_ms(:since_ms::bigint))
 SELECT w.workflow_id, w.subject, (to_ms(s.seen_before_boot) < (w.data ->> 'reopened_ms')::bigint) IS TRUE OR EXISTS (
          SELECT FROM node_sessions beside
            JOIN commands c ON c.node_id = beside.node_id
            LEFT JOIN rollouts other ON other.rollout_id = c.batch_id
           WHERE beside.boot_id IN (s.boot_id, w.data ->> 'boot_id') AND c.sent_boot_id = w.data ->> 'boot_id'
             AND c.kind = ANY (:rebooting_kinds::text[])
-            AND (c.id = w.command_id OR c.finished_at IS NULL
-                 OR c.finished_at > s.seen_before_boot - ms(greatest(:delay_ms::bigint, other.watch_ms)))) AS excused
-  FROM workflows w JOIN node_sessions s ON s.node_id = w.subject
- WHERE w.rollout_id = :rollout_id AND w.state = 'succeeded' AND NOT w.forgiven AND s.boot_id <> w.data ->> 'boot_id'
+            AND CASE WHEN c.id = w.command_id THEN w.type <> 'drain'
+                     ELSE c.finished_at IS NULL
+                       OR c.finished_at > s.seen_before_boot - ms(greatest(:delay_ms::bigint, other.watch_ms)) END
+       ) OR w.type <> 'drain' AND (SELECT tenant_controlled FROM nodes WHERE node_id = w.subject) AS excused
+  FROM booted s
+ CROSS JOIN LATERAL (SELECT * FROM workflows WHERE rollout_id = :rollout_id AND subject = s.node_id LIMIT 1) w
+ WHERE w.state = 'succeeded' AND NOT w.forgiven AND s.boot_id <> w.data ->> 'boot_id'
+   AND (w.type = 'drain' OR s.seen_before_boot <= w.ended_at + ms(:watch_ms))
  ORDER BY w.subject;
 
 -- name: rollout_watch.mark_after_halt

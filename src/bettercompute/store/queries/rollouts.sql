@@ -61,6 +61,7 @@ SELECT r.rollout_id, r.type, r.kind, r.sections, r.skip_occupied, r.drain_select
        to_ms(r.ended_at) AS ended_at_ms, r.revision, to_ms(compute_now()) AS now_ms, r.version, r.canaries_named,
        to_ms(coalesce(r.first_not_after, r.not_after)) AS first_not_after_ms, r.watch_ms, r.pause_ms, r.step_error,
        NOT still_allowed(l.leader, NULL) AS operator_token_revoked, r.restored, r.ignores_ceph,
+       to_ms(r.reboots_since) AS reboots_since_ms,
        CASE WHEN r.type = 'deploy' THEN r.payload ->> 'image' ELSE '' END AS image,
        CASE WHEN r.type = 'follow' THEN r.payload ->> 'selector' END AS follows
   FROM rollouts r CROSS JOIN LATERAL (SELECT coalesce(nullif(r.changed_by, ''), r.created_by) AS leader) l
@@ -146,7 +147,8 @@ SELECT w.workflow_id, w.subject, w.canary, w.command_id, s.capabilities, w.super
  ORDER BY w.canary DESC, w.tries, w.subject LIMIT :at_most;
 
 -- name: rollouts.running
--- other: read under the rollout's lock; a page of the running nodes that may have a result, or that are overdue
+-- other: read under the rollout's lock; a page of the running nodes that may have a result, or that are overdue.
+-- Those that only wait for their script's reboot are left to `rollout_watch.finished_waits`
 SELECT w.workflow_id, w.subject, w.command_id, w.tries, w.data::text AS data, to_ms(w.started_at) AS started_at_ms,
        c.state AS command_state, c.reason AS command_reason, c.message AS command_message, report.report,
        w.superseded_by, w.superseded_parts, w.message
@@ -155,7 +157,7 @@ SELECT w.workflow_id, w.subject, w.command_id, w.tries, w.data::text AS data, to
   LEFT JOIN node_status report ON report.node_id = w.subject COLLATE "default"
         AND w.type = ANY (:reads_report::text[])
  WHERE w.rollout_id = :rollout_id AND w.state = 'running'
-   AND w.subject > :after
+   AND w.subject > :after AND (w.type <> 'command' OR w.data -> 'reboot_due_ms' IS NULL)
    AND (w.started_at <= compute_now() - ms(:overdue_after_ms)
         OR CASE WHEN w.type = ANY (:reads_report::text[])
                 THEN report.received_at >= w.started_at OR w.data @> '{"unchanged": true}'
@@ -166,7 +168,7 @@ SELECT w.workflow_id, w.subject, w.command_id, w.tries, w.data::text AS data, to
 -- other: under the rollout's lock
 UPDATE workflows w
    SET state = 'running', started_at = compute_now(), tries = w.tries + 1, command_id = begun.command_id,
-       data = w.data || begun.data::jsonb, reason = '', message = '', revision = :revision
+       data = (w.data - 'reboot_due_ms') || begun.data::jsonb, reason = '', message = '', revision = :revision
   FROM unnest(:workflow_ids::text[], :command_ids::text[], :datas::text[]) AS begun (workflow_id, command_id, data)
  WHERE w.workflow_id = begun.workflow_id;
 
@@ -192,10 +194,12 @@ UPDATE commands c SET not_before = c.not_after FROM locked WHERE c.id = locked.i
 RETURNING c.id AS command_id;
 
 -- name: rollouts.end_workflows
--- other: under the rollout's lock
+-- other: under the rollout's lock; a changed node's boot is stored for `rollout_watch.rebooted`
 UPDATE workflows w
    SET state = ended.state, reason = ended.reason, message = ended.message, ended_at = compute_now(),
-       revision = :revision
+       revision = :revision,
+       data = CASE WHEN :remembers_boots::boolean AND ended.state = 'succeeded' THEN w.data || jsonb_build_object(
+                'boot_id', coalesce((SELECT boot_id FROM node_sessions WHERE node_id = w.subject), '')) ELSE w.data END
   FROM unnest(:workflow_ids::text[], :states::text[], :reasons::text[], :messages::text[])
        AS ended (workflow_id, state, reason, message)
  WHERE w.workflow_id = ended.workflow_id;

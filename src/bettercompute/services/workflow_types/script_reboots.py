@@ -1,0 +1,78 @@
+"""Make a rollout wait for the reboot that its script has scheduled or begun. See docs/fleet/rollouts.md.
+
+A node reports that reboot in the script's result, so a script that reboots nothing waits for nothing. Without a drain,
+the node then stays `running` until it is back, as it does for `node.reboot`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from bettercompute.protocol import messages
+from bettercompute.protocol.frames import ProtocolError
+from bettercompute.protocol.kinds import KINDS, decode_result
+from bettercompute.rollouts.waiting import describe_moment
+from bettercompute.rollouts.workflows import WorkflowState
+from bettercompute.services.storage import reboots
+from bettercompute.store import rollout_watch, rollouts
+from bettercompute.store.database import Transaction
+from bettercompute.store.rollouts import EndedNode, RunningNode, StoredRollout
+
+__all__: list[str] = []
+
+# `shutdown -r HH:MM` is at most a day away. A node that claims more must not keep its slot for longer.
+_DELAY_MS_MAX: Final = 25 * 3_600_000
+
+
+async def record(transaction: Transaction, rollout: StoredRollout, nodes: Sequence[RunningNode]) -> list[RunningNode]:
+    """Store when the finished scripts of these nodes reboot them. Return the nodes whose script does."""
+    kind = KINDS.get(rollout.kind)
+    if not nodes or not rollout.watch_ms or kind is None or kind.result is not messages.ScriptResult:
+        return []
+    results = await rollout_watch.results(transaction, [node.workflow_id for node in nodes])
+    due_ms = {
+        workflow_id: rollout.now_ms + delay_ms
+        for workflow_id, result in results.items()
+        if (delay_ms := _reboot_delay_ms(rollout.kind, result)) is not None
+    }
+    notes = {key: f"its script has scheduled a reboot for {describe_moment(at_ms)}" for key, at_ms in due_ms.items()}
+    await rollout_watch.schedule_reboots(transaction, rollout, due_ms=due_ms, notes=notes)
+    return [node for node in nodes if node.workflow_id in due_ms]
+
+
+async def protect_ceph(transaction: Transaction, rollout: StoredRollout, rebooting: Sequence[RunningNode]) -> bool:
+    """Let a rollout without a drain wait for Ceph from now on, because its script reboots these nodes.
+
+    Return whether any of them had started without that wait. The step must then end: it may have locked pools, and
+    hosts must be locked before pools.
+    """
+    since_ms = rollout.reboots_since_ms
+    unchecked = [node for node in rebooting if since_ms is None or node.started_at_ms <= since_ms]
+    if unchecked:
+        await rollout_watch.mark_rebooting(transaction, rollout_id=rollout.rollout_id)
+        await reboots.record_unchecked(transaction, unchecked)
+    return bool(unchecked)
+
+
+async def end_waits(transaction: Transaction, rollout: StoredRollout) -> None:
+    """End the turns that need wait no longer for their reboot. The watch fails a node that is offline by then."""
+    if rollout.reboots_since_ms is None:
+        return
+    progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
+    has_rebooted = await rollout_watch.finished_waits(transaction, rollout, are_slots_needed=progress.waiting > 0)
+    ended = [EndedNode(workflow_id=workflow_id, state=WorkflowState.SUCCEEDED) for workflow_id in has_rebooted]
+    await rollouts.end_workflows(transaction, rollout, ended)
+    pending_ids = [workflow_id for workflow_id, is_back in has_rebooted.items() if not is_back]
+    await rollout_watch.allow_for_reboots(transaction, rollout, pending_ids)  # other rollouts must still spare Ceph
+    if ended:
+        await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
+
+
+def _reboot_delay_ms(kind: str, encoded: bytes) -> int | None:
+    try:
+        result = decode_result(KINDS[kind], encoded)
+    except ProtocolError:
+        return None
+    assert isinstance(result, messages.ScriptResult), "`record` has checked the kind"
+    return min(1000 * result.reboot_in_s, _DELAY_MS_MAX) if result.HasField("reboot_in_s") else None

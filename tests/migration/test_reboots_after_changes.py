@@ -1,0 +1,239 @@
+"""Rollouts notice crashes, and wait for the reboots that scripts schedule. The test plays the hosts."""
+
+import re
+
+import pytest
+
+from bettercompute.protocol import messages
+from bettercompute.store.statements import statements
+from tests.instances import played_pool
+from tests.instances.made_up_hosts import add_node
+from tests.instances.migrating_hosts import hosts  # noqa: F401 - a fixture
+from tests.instances.patching import Patching
+from tests.instances.shop import api_context, context, folder, shop, store  # noqa: F401 - fixtures
+from tests.migration.test_rebooting_ceph_servers import report
+from tests.migration.test_watch_of_patched_hosts import has_run, reboot
+
+# ruff: noqa: F811 - fixtures
+
+FLEET = ["h1", "h2", "h3"]
+
+
+@pytest.fixture
+async def patching(shop, hosts):
+    await add_node(shop.database, "h3")
+    await shop.database.query("UPDATE node_sessions SET capabilities = capabilities || '{reboot}', boot_id = node_id")
+    made = Patching(shop, hosts)
+    await made.start_gateway()
+    return made
+
+
+async def end_script(patching, node_id, *, reboot_in_s=None, exit_code=0):
+    await patching.shop.database.query(
+        "UPDATE commands SET sent_boot_id = node_id, state = $2, reason = $3, result = $4, finished_at = compute_now()"
+        " WHERE node_id = $1 AND state = 1",
+        node_id,
+        *((6, "exit-code") if exit_code else (5, "")),
+        messages.ScriptResult(exit_code=exit_code, reboot_in_s=reboot_in_s).SerializeToString(),
+    )
+    await patching.work()
+
+
+async def add_ceph(shop, *servers):
+    await played_pool.add(shop, ["h1", "h2"])
+    await report(shop, servers=servers)
+
+
+@pytest.mark.parametrize(
+    ("fields", "after_s", "state"),
+    [
+        ({}, 299, "halted"),
+        ({}, 301, "running"),
+        ({"watch_ms": 3_600_000}, 3_000, "halted"),
+        ({"watch_ms": 0}, 1, "running"),
+    ],
+)
+async def test_a_node_that_crashes_within_the_watch_time_halts_the_rollout(shop, patching, fields, after_s, state):
+    await patching.begin(FLEET, drain=False, **fields)
+    await patching.end_command()
+    await patching.work(after_s=after_s)
+    await reboot(shop, "h1", "crashed")
+    await patching.end_command()
+    assert (await patching.state(), await patching.sent()) == (state, ["h3"] if state == "running" else [])
+    assert (await patching.node()).startswith("failed unstable" if state == "halted" else "succeeded")
+    assert await patching.enabled() == ["h1", "h2"]
+
+
+async def test_a_crash_counts_although_the_node_was_slow_to_return_to_a_paused_rollout(shop, patching):
+    await patching.begin(FLEET, drain=False)
+    await shop.ask("POST", f"{patching.path}/pause")
+    await patching.end_command()
+    await shop.database.query("UPDATE node_sessions SET last_seen = compute_now() - interval '20 seconds'")
+    await patching.work(after_s=540)
+    await shop.database.query("UPDATE node_sessions SET boot_id = 'crashed' WHERE node_id = 'h1'")
+    await shop.ask("POST", f"{patching.path}/resume", {})
+    await patching.work()
+    assert (await patching.state(), await patching.sent()) == ("halted", [])
+
+
+@pytest.mark.parametrize("cause", ["another command", "its customer"])
+async def test_a_reboot_with_another_cause_fails_no_node(shop, patching, cause):
+    await patching.begin(FLEET, drain=False)
+    await patching.end_command()
+    if cause == "its customer":
+        await shop.database.query("UPDATE nodes SET tenant_controlled = true WHERE node_id = 'h1'")
+    else:
+        await has_run(shop, "h1", "node.reboot", minutes_ago=0)
+    await reboot(shop, "h1", "second")
+    await patching.work()
+    assert (await patching.node()).startswith("succeeded")
+
+
+@pytest.mark.parametrize("reboot_in_s", [None, 60])
+async def test_a_script_explains_one_reboot(shop, patching, reboot_in_s):
+    await patching.begin_script(FLEET, drain=False)
+    await end_script(patching, "h1", reboot_in_s=reboot_in_s)
+    for boot_id, outcome in (("second", "succeeded"), ("third", "failed unstable")):
+        await patching.work(after_s=60)
+        await reboot(shop, "h1", boot_id)
+        await patching.work()
+        assert (await patching.node()).startswith(outcome)
+
+
+async def test_the_search_for_reboots_does_not_read_every_changed_node(shop, patching):
+    await patching.begin(FLEET, drain=False)
+    rollout_id = patching.path.removeprefix("rollouts/")
+    await shop.database.query(
+        "INSERT INTO workflows (workflow_id, type, subject, state, rollout_id)"
+        " SELECT 'w' || i, 'command', 'n' || i, CASE WHEN i % 2 = 0 THEN 'succeeded' ELSE 'waiting' END, $1"
+        " FROM generate_series(1, 4000) i",
+        rollout_id,
+    )
+    await shop.database.query(
+        "UPDATE workflows SET data = '{\"reboot_due_ms\": 9000000000000}' WHERE state = 'running'"
+    )
+    await reboot(shop, "h2", "second")
+    await shop.database.query("ANALYZE workflows")
+    arguments = {
+        "rebooted": {"since_ms": 0, "watch_ms": 1, "delay_ms": 1, "rebooting_kinds": []},
+        "may_reboot": {"now_ms": 0, "tries_min": 1, "except_ids": []},
+        "finished_waits": {"overdue_ms": 0, "are_slots_needed": True},
+    }
+    for name, values in arguments.items():
+        query = statements()[f"rollout_watch.{name}"]
+        bound = query.bind(values | {"rollout_id": rollout_id})
+        plan = [row[0] for row in await shop.database.query(f"EXPLAIN (ANALYZE, COSTS OFF) {query.sql}", *bound)]
+        counts = [int(count) for line in plan for count in re.findall(r"(?:rows=|Filter: )(\d+)", line)]
+        assert max(counts) < 20, "\n".join(plan)
+
+
+@pytest.mark.parametrize("reboot_in_s", [0, 60, 7_200])
+async def test_the_next_node_waits_until_the_last_is_back_from_its_scripts_reboot(shop, patching, reboot_in_s):
+    await patching.begin_script(FLEET, drain=False)
+    await end_script(patching, "h1", reboot_in_s=reboot_in_s)
+    await patching.work(after_s=reboot_in_s)
+    assert (await patching.node()).startswith("running : its script has scheduled a reboot for ")
+    await patching.set_state("h1", "disconnected")
+    await patching.work(after_s=1_200)
+    assert await patching.scripts() == []
+    await reboot(shop, "h1", "second")
+    await patching.set_state("h1", "connected")
+    await patching.work()
+    assert (await patching.node(), await patching.scripts()) == ("succeeded : ", ["h2"])
+
+
+@pytest.mark.parametrize(("fields", "reboot_in_s"), [({}, None), ({"watch_ms": 0}, 60)])
+async def test_nothing_waits_for_a_script_that_does_not_reboot_or_is_not_watched(shop, patching, fields, reboot_in_s):
+    await add_ceph(shop, "192.0.2.1", "192.0.2.2")
+    await report(shop, "osd.7 is down")
+    await patching.begin_script(FLEET, drain=False, **fields)
+    await end_script(patching, "h1", reboot_in_s=reboot_in_s)
+    assert await patching.scripts() == ["h2"]
+
+
+@pytest.mark.parametrize("state", ["succeeded", "cancelled"])
+async def test_no_reboot_is_awaited_if_no_node_needs_the_slot(shop, patching, state):
+    await patching.begin_script(["h1"] if state == "succeeded" else FLEET, drain=False)
+    await end_script(patching, "h1", reboot_in_s=7_200)
+    if state == "cancelled":
+        await shop.ask("POST", f"{patching.path}/cancel")
+        await patching.work()
+    assert (await patching.state(), await patching.node()) == (state, "succeeded : ")
+
+
+@pytest.mark.parametrize(("is_offline", "outcome"), [(True, "failed lost"), (False, "succeeded")])
+async def test_the_wait_for_a_reboot_has_an_end(patching, is_offline, outcome):
+    await patching.begin_script(FLEET, drain=False)
+    await end_script(patching, "h1", reboot_in_s=60)
+    if is_offline:
+        await patching.set_state("h1", "disconnected")
+    await patching.work(after_s=31 * 60)
+    assert ((await patching.node()).startswith(outcome), await patching.scripts()) == (
+        True,
+        [] if is_offline else ["h2"],
+    )
+
+
+@pytest.mark.parametrize("drain", [False, True])
+@pytest.mark.parametrize("retries", [False, True])
+async def test_a_failed_script_fails_at_once_and_keeps_its_slot_for_its_reboot(shop, patching, drain, retries):
+    await patching.stop_web()
+    await patching.begin_script(FLEET, drain=drain)
+    await end_script(patching, "h1", reboot_in_s=1_800, exit_code=1)
+    assert await patching.state() == "halted"
+    await shop.ask("POST", f"{patching.path}/resume", {"retry_failed": retries})
+    await patching.work(after_s=2_099)
+    assert await patching.scripts() == []
+    await patching.work(after_s=2)
+    assert len(await patching.scripts()) == 1
+
+
+async def test_ceph_servers_wait_for_ceph_once_the_script_has_rebooted_a_node(shop, hosts, patching):
+    await add_ceph(shop, "192.0.2.1", "192.0.2.2")
+    await patching.begin_script(drain=False)
+    await end_script(patching, "h1", reboot_in_s=60)
+    other = Patching(shop, hosts)
+    await other.begin(["h2"], drain=False)
+    assert "another of its Ceph servers is rebooting" in await other.node("h2")
+    await shop.ask("POST", f"{other.path}/cancel")
+    await reboot(shop, "h1", "second")
+    await patching.work()
+    assert "has just rebooted" in await patching.node("h2")
+    await patching.work(after_s=61)
+    for degradation, scripts in (("osd.7 is down", []), ("", ["h2"])):
+        await report(shop, degradation)
+        await patching.work()
+        assert await patching.scripts() == scripts
+
+
+async def test_a_server_whose_script_began_before_the_first_reboot_holds_the_next(shop, patching):
+    await add_ceph(shop, "192.0.2.1", "192.0.2.2")
+    await add_node(shop.database, "a")
+    await shop.database.query("UPDATE node_sessions SET boot_id = node_id WHERE node_id = 'a'")
+    await patching.begin_script(["a", "h1", "h2"], drain=False, max_concurrency="2")
+    await end_script(patching, "a", reboot_in_s=0)
+    await reboot(shop, "a", "second")
+    await patching.work()
+    assert await patching.node("h2") == "waiting ceph: pool fast: the script may reboot its Ceph server h1"
+
+
+async def test_the_reboot_of_an_ended_rollouts_last_server_holds_the_next_rollout(shop, patching):
+    await add_ceph(shop, "192.0.2.1", "192.0.2.2")
+    await patching.begin_script(["h1"], drain=False)
+    await end_script(patching, "h1", reboot_in_s=600)
+    await patching.work(after_s=300)
+    await report(shop)
+    await patching.begin(["h2"], drain=False)
+    assert "may still reboot" in await patching.node("h2")
+
+
+async def test_a_drain_waits_for_a_scheduled_reboot_beyond_the_watch_time(shop, patching):
+    await patching.stop_web()
+    await patching.begin_script()
+    await end_script(patching, "h1", reboot_in_s=3_600)
+    await patching.work(after_s=3_500)
+    assert (await patching.end_check(), await patching.state(), await patching.enabled()) == (0, "running", ["h2"])
+    await reboot(shop, "h1", "second")
+    await patching.work()
+    await patching.end_check()
+    assert (await patching.node(), await patching.scripts()) == ("succeeded : ", ["h2"])
