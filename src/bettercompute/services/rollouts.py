@@ -313,9 +313,12 @@ async def is_open(queries: Queries, rollout_id: str) -> bool:
     return any(rollout.state in OPEN for rollout in await rollouts.get(queries, rollout_ids=[rollout_id]))
 
 
-async def cancel_if_open(context: ServiceContext, transaction: Transaction, rollout_id: str, *, asked_by: str) -> None:
-    """Like `cancel`, as a part of another request. A rollout that is over or unknown is left alone."""
-    if await is_open(transaction, rollout_id) and (rollout := await _lock(transaction, rollout_id)).state in OPEN:
+async def cancel_if_resumable(
+    context: ServiceContext, transaction: Transaction, rollout_id: str, *, asked_by: str
+) -> None:
+    """Like `cancel`, as a part of another request. A failed rollout is cancelled too, so that nobody can retry it."""
+    rollout = await rollouts.lock_waiting(transaction, rollout_id=rollout_id)
+    if rollout is not None and rollout.state in {*OPEN, RolloutState.FAILED}:
         await _cancel(context, transaction, rollout, asked_by=asked_by)
 
 

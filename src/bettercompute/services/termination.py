@@ -29,7 +29,7 @@ from bettercompute.services.machines.lookup import MACHINES_MAX
 from bettercompute.services.machines.requests import Action, MachineRequest, WipeLevel
 from bettercompute.services.network import floating_addresses, private_networks, reserved_addresses, routers
 from bettercompute.services.storage import volumes
-from bettercompute.services.workflow_types.work import RolloutRequest
+from bettercompute.services.workflow_types.work import ACTOR, RolloutRequest
 from bettercompute.store import bookings as stored_bookings
 from bettercompute.store import capacity, controller_runs, customers, instance_workflows, instances, machines
 from bettercompute.store import clusters as stored_clusters
@@ -88,6 +88,8 @@ async def request(asker: Asker, transaction: Transaction, name: str, *, keep_bac
     if await rollouts.is_open(transaction, earlier.wipe_id):
         wipe_id = earlier.wipe_id
     else:
+        # Only the latest wipe is remembered, so resuming the account could not stop a retry of an earlier one.
+        await rollouts.cancel_if_resumable(context, transaction, earlier.wipe_id, asked_by=asker.name)
         wipe_id = await _wipe_machines(asker, transaction, name)
     data = TerminationData(customer_prefix=asker.owner_prefix, wipe_id=wipe_id)
     await customers.expire_backups(transaction, name, days=keep_backups_days)
@@ -109,10 +111,11 @@ async def request(asker: Asker, transaction: Transaction, name: str, *, keep_bac
 async def cancel(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> None:
     """Stop a termination, so that the account keeps what is left. The caller has locked the customer.
 
-    The wipe of the rented machines is cancelled too, but a machine whose wipe has begun is still wiped.
+    The wipe of the rented machines is cancelled too, even if it has failed, because a retry would erase a paying
+    customer's data. A machine whose wipe has begun is still wiped.
     """
     earlier = await _supersede_unfinished(transaction, name)
-    await rollouts.cancel_if_open(context, transaction, earlier.wipe_id, asked_by=asked_by)
+    await rollouts.cancel_if_resumable(context, transaction, earlier.wipe_id, asked_by=asked_by)
 
 
 async def find_unfinished(queries: Queries, names: Sequence[str]) -> dict[str, Workflow]:
@@ -149,7 +152,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
     """Delete the resources that can be deleted now. Return whether another step can follow (`engine.TakeStep`)."""
     # An older release of the control plane may have resumed the account without cancelling this workflow.
     if not await customers.is_suspended(transaction, customer_name_of(workflow)):
-        await instance_workflows.supersede(transaction, workflow.subject)
+        await cancel(context, transaction, customer_name_of(workflow), asked_by=ACTOR)
         return False
     # There is an objection if, for example, the request's token was revoked or the database was restored.
     current, objection = await engine.check_may_proceed(transaction, workflow, is_irreversible=True)

@@ -6,6 +6,7 @@ from importlib import resources
 import pytest
 
 from bettercompute.errors import Refused
+from bettercompute.services import rollouts as rollout_requests
 from bettercompute.services import termination
 from bettercompute.services.customers import accounts
 from bettercompute.services.instances.rights import Asker
@@ -67,6 +68,69 @@ async def test_terminating_again_repeats_a_wipe_that_has_failed(rack):
     for tenant in ("a", ""):
         await terminate(rack)
         assert (await stored(rack)).tenant == tenant
+
+
+async def retry(rack, rollout_id):
+    await rollout_requests.resume(rack.context, rollout_id=rollout_id, asked_by="anna", admin=True, retry_failed=True)
+    await rack.play()
+
+
+async def fail_termination(rack):
+    """Return the rollout of a termination's wipe that has failed before it wrote anything."""
+    await rack.do("deploy", "m1", tenant="a")
+    rack.fails["bmc.power"] = "bmc-auth"
+    await terminate(rack)
+    assert await rack.outcome() == ("deployed", "bmc-auth")
+    return (await rack.latest()).rollout_id
+
+
+async def reopen(rack, *, cancels=True):
+    async with rack.database.transaction() as transaction:
+        await accounts.resume(rack.context, transaction, "a", why="", asked_by="admin")
+        if cancels:
+            await termination.cancel(rack.context, transaction, "a", asked_by="admin")
+        for workflow in (await termination.find_unfinished(transaction, ["a"])).values():
+            await termination.take_step(rack.context, transaction, workflow)
+    await rack.play()
+
+
+async def test_a_failed_wipe_can_be_retried_while_the_account_is_terminated(rack):
+    await retry(rack, await fail_termination(rack))
+    assert (await stored(rack)).tenant == ""
+
+
+@pytest.mark.parametrize("by_older_release", [False, True])
+async def test_a_failed_wipe_cannot_be_retried_once_the_account_is_reopened(rack, by_older_release):
+    wipe_id = await fail_termination(rack)
+    await reopen(rack, cancels=not by_older_release)
+    with pytest.raises(Refused, match="it is cancelled"):
+        await retry(rack, wipe_id)
+    assert (await rollout_requests.find(rack.database, wipe_id)).ended_at_ms
+    assert await rack.outcome() == ("deployed", "bmc-auth")
+
+
+async def test_a_failed_wipe_that_a_repeated_termination_has_not_replaced_cannot_be_retried(rack):
+    await rack.do("deploy", "m1", tenant="a")
+    rack.fails["disk.wipe"] = "erase-failed"
+    await terminate(rack)
+    wipe_id = (await rack.latest()).rollout_id
+    await rack.begin("inspect", "m1", interrupt=True)  # the next termination leaves out a busy machine
+    await terminate(rack)
+    await reopen(rack)
+    with pytest.raises(Refused, match="it is cancelled"):
+        await retry(rack, wipe_id)
+
+
+@pytest.mark.parametrize("action", ["wipe", "deploy"])
+async def test_a_retry_leaves_a_machine_alone_that_has_gone_to_another_tenant(rack, action):
+    await rack.do("deploy", "m1", tenant="a")
+    rack.fails["bmc.power"] = "bmc-auth"
+    asked = {"wipe": {"wipe_level": WipeLevel.CLEAR}, "deploy": {"tenant": "a"}}[action]
+    failed_id = await rack.do(action, "m1", interrupt=True, **asked)
+    await rack.do("wipe", "m1", interrupt=True, wipe_level=WipeLevel.CLEAR)
+    await rack.do("deploy", "m1", tenant="b")
+    await retry(rack, failed_id)
+    assert (rack.machines["m1"].story, (await stored(rack)).tenant) == (DEPLOYMENT, "b")
 
 
 async def test_a_termination_wipes_a_machine_whose_deployment_has_failed(rack):
