@@ -264,7 +264,7 @@ def test_an_import_takes_what_a_create_takes():
         "included_snapshots",
         "included_backups",
     }
-    from_the_source = {"boot_disk_bytes", "attach", "private_only"}
+    from_the_source = {"boot_disk_bytes", "attach", "private_only", "for_addresses"}
     assert lacking == {*of_a_new_system.split(), "booking_id", *of_a_shops_order, *from_the_source}
 
 

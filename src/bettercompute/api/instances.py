@@ -290,6 +290,7 @@ async def create_instance(
         join=request.join,
         publish=request.publish,
         chosen_addresses=request.addresses,
+        for_addresses=request.for_addresses,
         private_only=request.private_only,
         root_only=request.root_only,
         options=options_of(request),

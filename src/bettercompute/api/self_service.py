@@ -42,7 +42,7 @@ _SWITCHES: Final = "delete_protection backups freeze"
 FIELDS: Final[Mapping[type[BaseModel], str]] = {
     instances.InstanceRequest: "name image plan owner booking_id volumes ssh_keys user_data allow ssh_host_only "
     f"hostname password ssh_password new_tpm root_only firewalls join publish dhcp {_GUEST} ssh_key_names title labels "
-    f"attach boot_disk_bytes site private_only spread_group {_SWITCHES}",
+    f"attach boot_disk_bytes site private_only for_addresses spread_group {_SWITCHES}",
     instances.SettingsRequest: "plan restart start add_volumes grow_volumes remove_volumes allow ssh_host_only "
     f"firewalls join leave publish unpublish dhcp {_GUEST} new_tpm new_variables {_SWITCHES} delete_backups keep_disk "
     "add_firewalls remove_firewalls spread_group restart_if_needed",

@@ -272,8 +272,8 @@ class OrderedVolumeRequest(Body):
     size_bytes: Number = 0
     """The size of a new volume. It is empty, or with `boot` made from the order's `image`."""
     boot: bool = False
-    """Use it as the root disk. An existing volume keeps its data. The order then needs `image` only if the volume's own
-    image is unknown or was removed."""
+    """Use it as the root disk. An existing volume keeps its data. The order then needs `image` only if the system on
+    the volume is unknown."""
     delete_with_instance: bool = False
     """Deleting the instance deletes the volume too, unless it was detached before."""
 
@@ -312,6 +312,8 @@ class InstanceRequest(ShopTermsRequest, GuestRequest, NewInstanceRequest):
     """The guest's full host name, such as `server.example.com`. Null: `name`."""
     addresses: list[Text] = Field(default_factory=list, max_length=2)
     """Its IPv4 address, an address in its IPv6 prefix, or both. They decide its network. Not for customers."""
+    for_addresses: list[Text] = Field(default_factory=list, max_length=MAX_FLOATING_ADDRESSES)
+    """Choose a host that can use these floating IPs of its owner, by name or IP address. This does not assign them."""
     extra_addresses: Annotated[int, Field(ge=0, le=MAX_FLOATING_ADDRESSES)] = 0
     """The number of additional IPv4 addresses, which its guest has from the first boot. Not for customers."""
     extra_disk_bytes: Annotated[int, Field(ge=0, le=1 << 50)] = 0

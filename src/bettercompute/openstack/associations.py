@@ -10,7 +10,7 @@ A port's `device_id` is the id of its server, and is empty if it has none.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from bettercompute.models.addresses import AddressShape
@@ -95,6 +95,12 @@ async def relabel(cloud: Cloud, address: AddressShape, labels: Mapping[str, str]
     )
 
 
+async def list_waiting_names(cloud: Cloud, port_ids: Collection[str]) -> list[str]:
+    """Return the names of the floating IPs that a new server gets with these ports."""
+    found = await list_floating_ips(cloud) if port_ids else []
+    return [address.name for address in found if _waits_at(address, port_ids)]
+
+
 async def sync_floating_ips_with_ports(
     cloud: Cloud, server: InstanceShape, *, before: InstanceShape | None = None, detached: str = ""
 ) -> None:
@@ -111,7 +117,7 @@ async def sync_floating_ips_with_ports(
         new_port_ids -= {port["id"] for port in port_views.list_server_ports(cloud, before)}
     with contextlib.suppress(refusals.Refusal):
         for address in await list_floating_ips(cloud):
-            if address.instance_id is None and address.labels.get(PORT_LABEL) in new_port_ids:
+            if _waits_at(address, new_port_ids):
                 await _assign(cloud, address, server.instance_id)
             elif address.instance_id == server.instance_id and address.labels.get(PORT_LABEL) == detached:
                 await _assign(cloud, address, server_id="")
@@ -130,6 +136,10 @@ async def remove_floating_ip(cloud: Cloud, server: InstanceShape, action: Action
     if address.instance_id != server.instance_id:
         raise refusals.conflict(f"the server does not have the floating IP {address.address}: name one that it has")
     await disassociate(cloud, address)
+
+
+def _waits_at(address: AddressShape, port_ids: Collection[str]) -> bool:
+    return address.instance_id is None and address.labels.get(PORT_LABEL) in port_ids
 
 
 def _receives_floating_ips(server: InstanceShape, port: Json) -> bool:

@@ -223,6 +223,8 @@ async def _allocate_from_pool(cloud: Cloud, pool: str | None, order: _Order, por
     """Take an address and associate it with `port`, if any. With `pool` None, the native API chooses the pool."""
     labels = {pins.DESCRIPTION: order.description} if order.description else {}
     body = {"name": f"floating-{secrets.token_hex(4)}", "network": pool, "nat": True, "labels": labels}
+    if port is not None and port["device_id"]:  # the upstream may accept each address from only one host
+        body["for_instance"] = port["device_id"]
     address = await cloud.api.call(AddressShape, "POST", "addresses", body)
     try:
         return address if port is None else await _associate(cloud, address, port)

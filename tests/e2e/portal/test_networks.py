@@ -65,7 +65,10 @@ def test_a_floating_ip_is_ordered_at_its_price_and_moves_between_servers(custome
     button(page, "Order a floating IP…").click()
     expect(dialog).to_contain_text("€1.50 a month")
     assert_presentable(page)
-    submit(page, "Order floating IP", {"Name": "shop-ip"})
+    dialog.get_by_role("combobox", name="For server").select_option(label="web")
+    with page.expect_request(lambda request: request.method == "POST" and request.url.endswith("/addresses")) as sent:
+        submit(page, "Order floating IP", {"Name": "shop-ip"})
+    assert sent.value.post_data_json["for_instance"] == customer.client.get("/v1/instances/web")["instance_id"]
     address = customer.client.get("/v1/addresses/shop-ip")["address"]
     for name in ("db", "web"):
         button(page, "Assign…").click()

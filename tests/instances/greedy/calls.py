@@ -421,6 +421,7 @@ def private_address(game):
 def create_private_only(game):
     """A plan's public address is then neither held nor billed, and must not come back for free."""
     order = {"name": game.new_name(), "image": "demo", "plan": game.pick(["public", game.plan()])}
+    order |= some(game, for_addresses=lambda: [game.pick(game.held.addresses)["name"]])
     return [], order | {"private_only": True, "join": [private_address(game)]}
 
 

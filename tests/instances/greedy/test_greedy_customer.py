@@ -43,7 +43,7 @@ def _preparation(key):
         "create_in_pool": ["delete"],
         "create_with_boot_disk": ["delete"],
         "create_with_volume": ["delete"],
-        "create_private_only": ["delete", "add_network"],
+        "create_private_only": ["delete", "add_network", "add_address"],
         "change_router": ["add_router"],
         "remove_router": ["add_router"],
         "change_reservation": ["reserve"],

@@ -64,7 +64,7 @@ export function ownerNetworks(owner) {
     routerAndReservationPanels(owner, networks, allVms),
     panel(
       "Floating IPs",
-      { actions: buttonIfAllowed("Add a floating IP…", OPERATOR, () => addAddressDialog(owner)) },
+      { actions: buttonIfAllowed("Add a floating IP…", OPERATOR, () => addAddressDialog(owner, instances)) },
       addresses.length ? addressTable(addresses, instances) : quiet("No floating IPs."),
     ),
     reverseNames({ owner }),
@@ -324,20 +324,23 @@ const guestStepDialog = (name, nics) =>
     h("div", { class: "buttons" }, closeButton()),
   ]);
 
-/** @param {string} owner */
-function addAddressDialog(owner) {
-  const values = { name: "", network: "", ipv6: false };
+/** @param {string} owner @param {Values[]} instances */
+function addAddressDialog(owner, instances) {
+  const values = { name: "", network: "", ipv6: false, instance: "" };
+  const vms = [{ value: "", text: "Any" }, ...instances.map((vm) => ({ value: vm.instance_id, text: titleOf(vm) }))];
   const body = () => ({
     name: values.name.trim(),
     network: values.network.trim() || undefined,
     owner,
     version: values.ipv6 ? 6 : 4,
+    for_instance: values.instance || undefined,
   });
   formDialog("Add a floating IP", {
     button: "Add",
     content: () => [
       field("Name", values, "name", { placeholder: "e.g. shop-ip" }),
       field("Public network", values, "network", { placeholder: "May be empty if there is only one" }),
+      instances.length > 1 && choice("Must work on the host of", values, "instance", vms),
       checkbox("An IPv6 prefix instead of an IPv4 address", values, "ipv6"),
       quiet("It can move between the customer's VMs, and is billed whether it is assigned or not."),
     ],
@@ -347,6 +350,7 @@ function addAddressDialog(owner) {
       return shellLine([
         ...["better-compute", "addresses", "add", name || "NAME", ...network ? ["--network", network] : []],
         ...[...ownerOption(owner), ...values.ipv6 ? ["--ipv6"] : []],
+        ...values.instance ? ["--for-instance", values.instance] : [],
       ]);
     },
     submit: (key) => callApi("/v1/addresses", { method: "POST", body: body(), key }),

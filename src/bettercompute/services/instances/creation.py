@@ -47,6 +47,7 @@ from bettercompute.services.instances.sales import NO_ORDER, Order
 from bettercompute.services.network import (
     connections,
     firewall_members,
+    floating_addresses,
     mac_specs,
     networks,
     order_addresses,
@@ -158,6 +159,7 @@ async def create(
     join: Sequence[str] = (),
     publish: Sequence[str] = (),
     chosen_addresses: Sequence[str] = (),
+    for_addresses: Sequence[str] = (),
     vendor_data: bytes = b"",
     cluster_node_id: str | None = None,
     origin: DiskSource | None = None,
@@ -173,6 +175,7 @@ async def create(
 
     A backup brings the size of its disk, and its volumes unless `root_only` is set.
     `chosen_addresses` decide the network, even if the plan names another.
+    `for_addresses` are floating IPs that its host must be able to use.
     `cluster_node_id` is the host that a cluster has chosen for this member; the caller's choice is in `placing`.
     With an `origin`, the instance is imported, and `image` is not used. With ISO files and no image, its disk is empty.
     An empty `name` is derived from the title. With `is_test`, it is the test VM of a host's check.
@@ -236,7 +239,9 @@ async def create(
         await spread_groups.join(transaction, spec, spread_group)
     guest_systems.reset_tpm_if_requested(spec, options)
     spec.vendor_data_ref = await lifecycle.put_secret(asker, transaction, spec, "vendor-data", vendor_data)
-    node_id = await new.choose_host(transaction, customer, order, join=join, publish=publish)
+    node_id = await new.choose_host(
+        transaction, customer, order, join=join, publish=publish, for_addresses=for_addresses
+    )
     await recovery.check_new_instance(transaction)  # refuses after a database restore, until all hosts have reported
     if is_shop:
         _record_shop_order(spec, settings, order, image=image)
@@ -324,6 +329,7 @@ class _NewInstance:
         *,
         join: Sequence[str],
         publish: Sequence[str],
+        for_addresses: Sequence[str],
     ) -> str:
         """Return a host that has reserved all that the instance needs."""
         caller, spec, placing = self.caller, self.spec, self.placing
@@ -332,6 +338,7 @@ class _NewInstance:
             raise ports.not_behind_nat(spec.name)
         needed = await connections.demand(caller, transaction, needed, owner=spec.owner, join=join, publish=publish)
         needed = await plan_networks.restrict_order_placement(transaction, spec, needed)
+        needed = await floating_addresses.restrict_placement(transaction, needed, for_addresses, owner=spec.owner)
         needed = await spread_groups.avoid_group_hosts(transaction, spec, needed)
         if order.extra_addresses:
             needed = await order_addresses.restrict_placement(

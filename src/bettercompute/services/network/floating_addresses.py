@@ -18,6 +18,7 @@ from ipaddress import ip_network
 from typing import Final
 
 from bettercompute.billing.quotas import Holding
+from bettercompute.capacity.placement import Demand
 from bettercompute.errors import Refused
 from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
@@ -108,7 +109,7 @@ async def _add(
         fix = "wait until its last host has let go of it" if namesakes[0].removing else "remove it first"
         raise conflict(Code.NAME_TAKEN, f"there is an address {name} already", f"choose another name, or {fix}")
     pool = await _choose_pool(
-        transaction, network, requested, version, customer=customer, is_customer=caller.is_customer
+        transaction, network, requested, version, customer=customer, is_customer=caller.is_customer, node_id=node_id
     )
     may_exceed_quota = caller.over_quota
     if not may_exceed_quota:
@@ -160,6 +161,18 @@ async def find(queries: Queries, text: str, *, owner: str | None) -> Floating:
         whose = f"{shown(owner)} has" if owner else "there is"
         raise refuse(Reason.NOT_FOUND, f"{whose} no address {shown(text)}: `better-compute addresses list` shows them")
     return found[0]
+
+
+async def restrict_placement(queries: Queries, needed: Demand, names: Sequence[str], *, owner: str) -> Demand:
+    """Restrict a new instance's demand to the hosts to which these addresses of its owner can be assigned."""
+    if not (found := [await find(queries, name, owner=owner) for name in names]):
+        return needed
+    required = [capabilities.INSTANCE_ADDRESSES]
+    if any(address.nat for address in found):
+        required.append(capabilities.INSTANCE_FLOATING_NAT)
+    needed = replace(needed, capabilities=(*needed.capabilities, *required))
+    needed = await networks.restrict_to_reachable_hosts(queries, needed, {address.network for address in found})
+    return await mac_specs.restrict_to_accepted_hosts(queries, needed, [address.prefix for address in found])
 
 
 async def assign(
@@ -274,15 +287,20 @@ async def _choose_pool(
     *,
     customer: Customer | None,
     is_customer: bool,
+    node_id: str,
 ) -> str:
     """Return the name of the network from which an address is taken, or refuse.
 
-    It is the named one, or else the one with the requested address, the best one for a customer, or the only one.
+    It is the named one, or else the one with the requested address, the only one that reaches the host `node_id`, the
+    best one for a customer, or the only one.
     """
     found = await pools_for(queries, customer, version=version, is_customer=is_customer)
     names = [network.name for network in found]
     containing = (network.name for network in found if any(map(network.contains, requested)))
     name = name or next(containing, None)
+    if name is None and node_id:
+        reaching = await _list_reaching_names(queries, _with_ip_version(found, version), node_id=node_id)
+        name = reaching[0] if len(reaching) == 1 else None
     if name is None and is_customer and customer is not None:
         name = await _best_reaching_network(
             queries, _with_ip_version(found, version), owner=customer.name, version=version
@@ -304,6 +322,10 @@ async def _choose_pool(
 
 def _with_ip_version(among: Sequence[Network], version: int) -> list[Network]:
     return [network for network in among if any(span.version == version for span in network.ranges)]
+
+
+async def _list_reaching_names(queries: Queries, among: Sequence[Network], *, node_id: str) -> list[str]:
+    return [network.name for network in among if await networks.list_hosts_with_access(queries, network, [node_id])]
 
 
 async def _best_reaching_network(queries: Queries, among: Sequence[Network], *, owner: str, version: int) -> str | None:
@@ -397,11 +419,7 @@ async def _check_reached(caller: Asker, queries: Queries, address: Floating, ins
         return
     customer = await customers.find(queries, address.owner)
     offered = await pools_for(queries, customer, version=version, is_customer=caller.is_customer)
-    names = [
-        network.name
-        for network in _with_ip_version(offered, version)
-        if await networks.list_hosts_with_access(queries, network, host)
-    ]
+    names = await _list_reaching_names(queries, _with_ip_version(offered, version), node_id=instance.node_id)
     instead = f"take an address from {' or '.join(names[:10])} instead" if names else "choose another instance"
     raise conflict(
         Code.NETWORK_MISMATCH,

@@ -153,9 +153,8 @@ async def check_host(queries: Queries, leases: Iterable[Lease], *, node_id: str,
     for bound in (await stored.get(queries, leases)).values():
         if not bound.allows(node_id):
             problem = f"{bound}, so the upstream would drop its packets from {node_id}"
-            hint = (
-                f"{bound.address.network_address} does not reach this instance: use another address, or {ASK_PROVIDER}"
-            )
+            customer_fix = f"order an address for this instance or its port, or {ASK_PROVIDER}"
+            hint = f"{bound.address.network_address} does not reach this instance: {customer_fix}"
             fix = f"{instead}; or {bound.way_out}" if instead else bound.way_out
             raise conflict(Code.NETWORK_MISMATCH, problem, fix, for_customer=hint)
         if not await room.claims(queries, node_id, CAPABILITY):

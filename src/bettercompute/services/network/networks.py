@@ -559,13 +559,15 @@ async def _limit_to_assignable_addresses(queries: Queries, network: Network, *, 
     """Return the network without the bound addresses that the owner would pay for but could not assign."""
     if not (bound := await mac_addresses.list_in_ranges(queries, network.ranges)):
         return network
-    hosts = (
-        [node_id]
-        if node_id
-        else list(await floating_addresses.count_owner_instances_by_host(queries, owner, version=4))
-    )
-    if hosts:
-        return await mac_specs.limit_to_usable_addresses(queries, network, hosts)
+    if node_id:
+        return await mac_specs.limit_to_usable_addresses(queries, network, [node_id])
+    if counts := await floating_addresses.count_owner_instances_by_host(queries, owner, version=4):
+        # The address is most likely meant for an instance that has no public one.
+        likely_hosts = [host for host, (without_address, _) in counts.items() if without_address]
+        preferred = await mac_specs.limit_to_usable_addresses(queries, network, likely_hosts or counts)
+        if await _count_free(queries, preferred, at_most=1):
+            return preferred
+        return await mac_specs.limit_to_usable_addresses(queries, network, counts)
     # The owner has no instance yet, so only an address that works on any host will do.
     portable = mac_specs.exclude_bound_addresses(network, (binding for binding in bound if binding.node_id))
     if not await _count_free(queries, portable, at_most=1) and await _count_free(queries, network, at_most=1):

@@ -13,6 +13,7 @@ import {
   actionButton,
   isChangeable,
   OPERATOR,
+  readServers,
   RIGHT_TO_DELETE,
   rowButtons,
   serverCell,
@@ -106,12 +107,24 @@ export function floatingTable(addresses, { servers, records, isOnServerPage = fa
 }
 
 export function orderFloatingDialog() {
-  const values = { name: "", version: "4", network: "" };
+  const values = { name: "", version: "4", network: "", server: "" };
   const body = () => ({
     name: nameFrom(values.name),
     version: Number(values.version),
     network: values.network || undefined,
+    for_instance: values.server || undefined,
   });
+  /** An IP address may work on only some hosts, so the order names the server that it must reach. */
+  function serverChoice() {
+    const servers = readServers().value?.filter(isChangeable) ?? [];
+    const options = servers.map((server) => ({ value: server.instance_id, text: titleOf(server) }));
+    return servers.length > 1 && h(
+      "div",
+      { class: "part" },
+      choice("For server", values, "server", [{ value: "", text: "Not decided yet" }, ...options]),
+      quiet("Not every IP address works with every server. Choose one to get an address that does, then assign it."),
+    );
+  }
   function poolChoice() {
     /** @type {Values[]} */
     const found = readAllPages(`/v1/address-pools?ipv6=${values.version === "6"}`, POOLS_EVERY_MS).value ?? [];
@@ -132,6 +145,7 @@ export function orderFloatingDialog() {
         { value: "6", name: "IPv6", detail: "A whole prefix" },
       ]),
       poolChoice(),
+      serverChoice(),
       quiet("It is yours until you delete it, and is billed also while no server has it."),
     ],
     quote: () => quotePath("/v1/quotes/address", { version: values.version }),
