@@ -2,10 +2,12 @@
 
 import pytest
 
+from bettercompute.daemon.instances import checks
 from bettercompute.openstack import pins
 from bettercompute.openstack.cloud import GIB
 from bettercompute.openstack.images import image_id
 from bettercompute.store import instances, intervals, volumes
+from bettercompute.vms import entries
 from tests.instances import played_pool
 from tests.instances.shop import SMALL
 from tests.openstack.customer import order
@@ -114,6 +116,90 @@ async def test_a_boot_volume_grows_is_rebuilt_and_boots_the_next_server_with_its
     assert await counted_and_billed(shop, key, second.instance_id) == (13, 13)
     await delete(cloud, second)
     assert await counted_and_billed(shop, key, second.instance_id) == (0, 0)
+
+
+async def add_image(shop, name="old", **fields):
+    image = {"name": name, "format": "qcow2", "sha256": "d" * 64, "url": f"http://127.0.0.1:1/{name}"}
+    await shop.ask("POST", "images", image | fields)
+
+
+async def keep_volume(cloud, spec):
+    """Let a server boot, delete it, and return its boot volume."""
+    await settle(cloud.shop)
+    await delete(cloud, spec)
+    return spec.pool.boot_volume_id
+
+
+async def boot_again(cloud, key):
+    """Return the spec of a server that boots a kept volume. Its host and a restored database accept that spec."""
+    spec = await order_spec(cloud, device("volume", key))
+    assert (spec.pool.boot_volume_id, spec.pool.disks[0].filled, checks.problem_of(spec)) == (key, True, "")
+    entries.check_images(spec)
+    await settle(cloud.shop)
+    assert (await cloud.server(spec.instance_id))["status"] == "ACTIVE"
+    return spec
+
+
+@pytest.mark.parametrize("name_is_reused", [False, True])
+async def test_a_kept_volume_boots_as_before_and_pays_its_licence_when_its_image_is_gone(cloud, shop, name_is_reused):
+    await add_image(shop, firmware="uefi", licences=["panel"])
+    spec = first = await order_spec(cloud, device("image", image_id("old"), PLAN_GIB))
+    await shop.ask("DELETE", "images/old")
+    if name_is_reused:
+        await add_image(shop, sha256="e" * 64, firmware="bios", licences=["other"])
+    for _ in range(2):
+        spec = await boot_again(cloud, await keep_volume(cloud, spec))
+        assert (spec.image, spec.licences) == (first.image, ["panel"])
+        [billed] = (await intervals.open_of(shop.database, [spec.instance_id])).values()
+        assert "panel" in [one.meter.item for one in billed]
+
+
+async def test_a_kept_volume_from_a_customers_image_boots_when_that_and_its_base_are_gone(cloud, shop):
+    await shop.allow(backups=1)
+    await add_image(shop, firmware="uefi", licences=["panel"])
+    await cloud.act(await cloud.create("source", imageRef=image_id("old")), "createImage", {"name": "golden"})
+    await shop.work()
+    [image] = (await cloud.ask("GET", "image/images", name="golden"))["images"]
+    spec = await order_spec(cloud, device("image", image["id"], PLAN_GIB))
+    await settle(shop)
+    await cloud.ask("DELETE", f"image/images/{image['id']}")
+    await shop.ask("DELETE", "images/old")
+    for _ in range(2):
+        key = await keep_volume(cloud, spec)
+        assert await shown(cloud, key, "bootable") == ("true",)
+        spec = await boot_again(cloud, key)
+        assert (spec.image.firmware, spec.image.url, spec.licences) == ("uefi", "", ["panel"])
+    assert "choose an image" in await shop.refused("POST", f"instances/{spec.instance_id}/rebuild", {}, who="acme")
+
+
+async def test_a_transferred_volume_boots_without_access_to_its_former_owners_image(cloud, shop):
+    await add_image(shop, owner="zeta", firmware="uefi")
+    root = {"boot": True, "size_bytes": PLAN_GIB * GIB}
+    request = {"name": "theirs", "owner": "zeta", "image": "old", "plan": "pooled", "attach": [root]}
+    spec = (await instances.get(shop.database, (await shop.ask("POST", "instances", request))["instance_id"])).entry
+    await settle(shop)
+    await shop.ask("DELETE", "instances/theirs")
+    await settle(shop)
+    await shop.ask("POST", f"volumes/{spec.pool.boot_volume_id}/transfer", {"owner": "acme"})
+    spec = await boot_again(cloud, spec.pool.boot_volume_id)
+    assert (spec.image.firmware, spec.image.url) == ("uefi", "")
+
+
+async def test_a_kept_volume_that_was_installed_from_an_iso_boots_with_its_hardware(cloud, shop):
+    await add_image(shop, "installer", format="iso", os="windows")
+    root = {"boot": True, "size_bytes": PLAN_GIB * GIB}
+    request = {"name": "desk", "isos": ["installer"], "plan": "pooled", "attach": [root]}
+    key = (await shop.ask("POST", "instances", request | {"secure_boot": False}, who="acme"))["instance_id"]
+    first = (await instances.get(shop.database, key)).entry
+    spec = await boot_again(cloud, await keep_volume(cloud, first))
+    for field in ("image", "os", "from_iso", "tpm", "secure_boot", "dhcp", "nested", "shutdown_timeout_ms"):
+        assert getattr(spec, field) == getattr(first, field), field
+
+
+async def test_a_record_that_an_older_release_has_outdated_is_not_used(cloud, shop):
+    key = await keep_volume(cloud, await order_spec(cloud, device("image", DEMO, PLAN_GIB)))
+    await shop.database.query("UPDATE pool_disks SET system_image = 'gone'")
+    assert "from no image" in await cloud.refused("POST", "compute/servers", order(**disks(device("volume", key))))
 
 
 async def system_of(shop, key):

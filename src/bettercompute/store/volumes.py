@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from bettercompute.protocol import messages
 from bettercompute.store import json_columns
 from bettercompute.store.database import Queries, Row, Transaction
 from bettercompute.vms.labels import TitleAndLabels
@@ -45,6 +46,14 @@ class Volume:
     licences: Sequence[str]
     awaits_image: bool
     """It is still empty. The first host that boots it copies that image in."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BootedSystem:
+    """The image and the virtual hardware with which a boot volume was last used."""
+
+    image: messages.InstanceImage
+    guest: messages.KeptGuest
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,6 +120,22 @@ async def set_boot_image(
     """Record the image that a volume boots, unless the volume belongs to an instance other than `instance_id`."""
     values = {"image": image, "licences": list(licences), "awaits_image": awaits_image}
     await transaction.execute("volumes.set_system", disk_id=disk_id, instance_id=instance_id, **values)
+
+
+async def set_booted_system(transaction: Transaction, disk_id: str, system: BootedSystem, *, instance_id: str) -> None:
+    """Record how an instance boots a volume, unless the volume belongs to another one."""
+    image, guest = (part.SerializeToString(deterministic=True) for part in (system.image, system.guest))
+    await transaction.execute("volumes.set_booted", disk_id=disk_id, instance_id=instance_id, image=image, guest=guest)
+
+
+async def get_booted_system(queries: Queries, disk_id: str) -> BootedSystem | None:
+    """Return what `set_booted_system` has recorded."""
+    if (row := await queries.fetch_one("volumes.booted", disk_id=disk_id)) is None:
+        return None
+    return BootedSystem(
+        image=messages.InstanceImage.FromString(row["booted_image"]),
+        guest=messages.KeptGuest.FromString(row["booted_guest"]),
+    )
 
 
 async def prevent_image_copy(transaction: Transaction, disk_id: str) -> None:

@@ -61,7 +61,7 @@ from bettercompute.store import instances
 from bettercompute.store.customers import Customer
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Instance
-from bettercompute.store.volumes import Volume
+from bettercompute.store.volumes import BootedSystem, Volume
 from bettercompute.vms import changes, entries, imports, labels
 from bettercompute.vms.backups import kept_guests
 from bettercompute.vms.changes import Settings
@@ -209,8 +209,8 @@ async def create(
     resolved = replace(resolved, node_id=cluster_node_id or resolved.node_id)
     order = sales.with_extra_disk(order, plan)
     order, boot_volume = await ordered_volumes.check(asker, transaction, order, owner=owner, pool=resolved.pool)
-    if boot_volume is not None:
-        image = await ordered_volumes.image_for(transaction, boot_volume, named=image)
+    source = await ordered_volumes.system_for(transaction, boot_volume, named=image) if boot_volume else image
+    image = source if isinstance(source, str) else source.image.name
     if private_only:
         _check_private_only(join, has_addresses=bool(chosen_addresses) or placing.network != networks.DEFAULT)
         resolved = replace(
@@ -218,7 +218,7 @@ async def create(
         )
         spec.private_only = True
     settings = await _with_reserved_firewalls(transaction, settings, join, owner=owner)
-    system = System(options=options) if origin else await _find_system(asker, transaction, image, options, owner=owner)
+    system = System(options=options) if origin else await _find_system(asker, transaction, source, options, owner=owner)
     if root_only and system.source is not None:
         system = system._replace(source=replace(system.source, volumes=()))
     has_seed = bool(spec.ssh_authorized_keys or user_data or vendor_data)
@@ -488,8 +488,11 @@ async def _demand(
 
 
 async def _find_system(
-    caller: Asker, transaction: Transaction, image: str, options: GuestOptions, *, owner: str
+    caller: Asker, transaction: Transaction, image: str | BootedSystem, options: GuestOptions, *, owner: str
 ) -> System:
+    if isinstance(image, BootedSystem):
+        with_isos = await guest_systems.find(transaction, None, options, owner=owner)
+        return with_isos._replace(installed=image.image, guest=image.guest)
     if not (image or any(options.isos or ())):
         problem, fix = "the instance needs an image or an ISO", "give --image or --iso"
         raise refuse(Reason.BAD_REQUEST, problem, fix=fix, customer_fix="choose one")

@@ -39,6 +39,8 @@ class System(NamedTuple):
     isos: Sequence[Image | None] = ()
     """The ISO file for each CD drive. None: that drive is empty."""
     options: GuestOptions = NO_OPTIONS
+    installed: messages.InstanceImage | None = None
+    """In place of `source`: the spec's image for a boot volume that has its system already. `guest` is its hardware."""
 
     @property
     def image(self) -> Image | None:
@@ -83,6 +85,9 @@ def build_new_spec(
     if describe_import:
         describe_import(spec, is_sized=is_sized)
         guest_options.apply(spec, system.options, former_os="")
+    elif system.installed is not None:
+        spec.image.CopyFrom(system.installed)
+        _keep_installed_system(spec, system, configures=configures)
     else:
         if system.source:
             _set_disks_from_image(spec, system.source, is_sized=is_sized)
@@ -143,6 +148,19 @@ def _install(
     has_generation_id = bool(before.generation_id) if _is_from_backup_or_template(spec) else spec.os == WINDOWS
     spec.generation_id = hardware.new_generation_id(spec) if has_generation_id else ""
     guest_options.apply_os_nesting_and_generation_id(spec, former_os=before.os)
+
+
+def _keep_installed_system(spec: messages.InstanceSpec, system: System, *, configures: bool) -> None:
+    """Give a new spec the hardware that its boot volume has had, and then the request's media and options."""
+    if not spec.image.name:
+        # A spec may have only a firmware if it states its UUID, as an import does. See `has_imported_root_disk`.
+        spec.machine_uuid = hardware.machine_uuid(spec)
+    kept_guests.set_devices_for_root_disk(spec, system.guest, configures=configures)
+    guest_options.apply_windows_defaults(spec, system.options)
+    spec.dhcp |= guest_options.needs_dhcp(spec) or guest_options.device_kind_of(spec) == IMPORTED
+    cd_drives.set_media(spec, [iso.message if iso else None for iso in system.isos])
+    guest_options.apply(spec, system.options, former_os="")
+    guest_options.apply_os_nesting_and_generation_id(spec, former_os="")
 
 
 def _is_from_backup_or_template(spec: messages.InstanceSpec) -> bool:

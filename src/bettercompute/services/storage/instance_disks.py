@@ -23,7 +23,8 @@ from bettercompute.store import pool_disks as stored
 from bettercompute.store import pools, volumes
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.pool_disks import Disk
-from bettercompute.vms.backups import backup_store, snapshots
+from bettercompute.vms import imports
+from bettercompute.vms.backups import backup_store, kept_guests, snapshots
 from bettercompute.vms.sections import Learned
 from bettercompute.vms.storage import pool_disks
 
@@ -218,18 +219,25 @@ async def _release_unlisted(
 
 
 async def _record_boot_image(transaction: Transaction, spec: messages.InstanceSpec) -> None:
-    """Record a boot volume's image and licences, for the next instance that boots from it.
+    """Record a boot volume's image, hardware and licences, for the next instance that boots from it.
 
     This waits until a host has confirmed the volume's content (`filled`), because no guest writes to it before that.
     """
     if not spec.pool.boot_volume_id or spec.rebuilding:
         return
     root = pool_disks.current_disks(spec)[pool_disks.ROOT]
-    if root.filled:
-        image = backup_store.installed_image_name(spec.image)
-        await volumes.set_boot_image(
-            transaction, root.disk_id, instance_id=spec.instance_id, image=image, licences=spec.licences
-        )
+    if not root.filled:
+        return
+    image = spec.image
+    # A spec with only the firmware knows less about the image than the record from which it was made.
+    if imports.has_imported_root_disk(spec) and (earlier := await volumes.get_booted_system(transaction, root.disk_id)):
+        image = earlier.image
+    name = backup_store.installed_image_name(image)
+    await volumes.set_boot_image(
+        transaction, root.disk_id, instance_id=spec.instance_id, image=name, licences=spec.licences
+    )
+    system = volumes.BootedSystem(image=image, guest=kept_guests.hardware_for_boot_volume(spec))
+    await volumes.set_booted_system(transaction, root.disk_id, system, instance_id=spec.instance_id)
 
 
 async def _record_plugged_sizes(transaction: Transaction, spec: messages.InstanceSpec) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from bettercompute.protocol.messages import InstanceSpec
+from bettercompute.protocol.messages import InstanceImage, InstanceSpec
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.services.instances import rows
 from bettercompute.services.instances.rights import Asker
@@ -19,8 +19,10 @@ from bettercompute.services.storage import disks, volumes
 from bettercompute.store import images
 from bettercompute.store import volumes as stored
 from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.images import Image
 from bettercompute.store.instances import Instance
-from bettercompute.store.volumes import Volume
+from bettercompute.store.volumes import BootedSystem, Volume
+from bettercompute.vms.backups import backup_store
 from bettercompute.vms.images import licences
 from bettercompute.vms.labels import TitleAndLabels
 from bettercompute.vms.storage.volumes import OrderedVolume
@@ -46,16 +48,40 @@ async def check(asker: Asker, queries: Queries, order: Order, *, owner: str, poo
     return replace(order, boot_disk_bytes=existing.size_bytes if existing else boot.size_bytes), existing
 
 
-async def image_for(queries: Queries, volume: Volume, *, named: str) -> str:
-    """Return the image that says which firmware and devices a boot volume's system needs: its own, or `named`."""
+async def system_for(queries: Queries, volume: Volume, *, named: str) -> str | BootedSystem:
+    """Return what says which firmware and devices a boot volume's system needs.
+
+    That is the name of its own image, or else `named`, or else the record of its last boot.
+    """
+    booted = await stored.get_booted_system(queries, volume.disk_id)
+    if booted is not None and backup_store.installed_image_name(booted.image) != volume.system_image:
+        booted = None  # an older release has reinstalled the volume, and has recorded only the image's name
     image = await images.get(queries, volume.system_image)
-    # A public image has no owner. A volume that was transferred may name a private image of its former owner.
-    if image is not None and image.owner in ("", volume.owner):
+    if image is not None and _describes(image, volume, booted):
         return volume.system_image
-    if not named:
+    if named:
+        return named
+    if booted is None:
         problem = f"volume {volume.name} was made from no image that exists"
         raise conflict(Code.IMAGE_UNUSABLE, problem, "name the image of its system too, or create a volume from one")
-    return named
+    return replace(booted, image=await _image_for_spec(queries, booted.image, owner=volume.owner))
+
+
+def _describes(image: Image, volume: Volume, booted: BootedSystem | None) -> bool:
+    """Return whether an order may use an image for a volume. Its name may have passed to another kind of system."""
+    # A public image has no owner. A volume that was transferred may name a private image of its former owner.
+    if image.is_iso or image.owner not in ("", volume.owner):
+        return False
+    return booted is None or (image.firmware, image.os) == (booted.image.firmware or "bios", booted.guest.platform.os)
+
+
+async def _image_for_spec(queries: Queries, image: InstanceImage, *, owner: str) -> InstanceImage:
+    """Return a volume's former image, or only its firmware if the spec would give access to somebody's data."""
+    is_installer_name = not image.url
+    is_backup_or_template = bool(image.authorization_ref)
+    if is_installer_name or (not is_backup_or_template and await images.owner_of_build(queries, image) in ("", owner)):
+        return image
+    return InstanceImage(firmware=image.firmware or "bios")
 
 
 async def add_disks_to_spec(

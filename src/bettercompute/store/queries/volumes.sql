@@ -43,6 +43,16 @@ UPDATE pool_disks SET system_image = :image, licences = :licences, awaits_image 
  WHERE disk_id = :disk_id AND instance_id = :instance_id
    AND (system_image, licences, awaits_image) <> (:image, :licences, :awaits_image);
 
+-- name: volumes.set_booted
+-- other: under the lock of its instance's host
+UPDATE pool_disks SET booted_image = :image, booted_guest = :guest
+ WHERE disk_id = :disk_id AND instance_id = :instance_id
+   AND (booted_image, booted_guest) IS DISTINCT FROM (:image, :guest);
+
+-- name: volumes.booted
+-- other: read
+SELECT booted_image, booted_guest FROM pool_disks WHERE disk_id = :disk_id AND booted_image IS NOT NULL;
+
 -- name: volumes.keep_content
 -- other: under the pool's lock
 UPDATE pool_disks SET awaits_image = false WHERE disk_id = :disk_id AND awaits_image;

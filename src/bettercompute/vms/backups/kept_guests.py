@@ -59,6 +59,12 @@ def hardware_for_template(source: messages.KeptGuest, *, cloud_init: bool) -> me
     return guest if guest.platform.ByteSize() or guest.HasField("devices") else None
 
 
+def hardware_for_boot_volume(spec: messages.InstanceSpec) -> messages.KeptGuest:
+    """Return the hardware for the next instance that boots from this root disk, which has an identity of its own."""
+    guest = hardware_for_backup(spec) or messages.KeptGuest()
+    return hardware_for_template(guest, cloud_init=had_cloud_init(guest)) or messages.KeptGuest()
+
+
 def set_devices_for_root_disk(
     spec: messages.InstanceSpec, guest: messages.KeptGuest | None, *, configures: bool = False
 ) -> None:
