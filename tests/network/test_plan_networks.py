@@ -66,6 +66,20 @@ async def test_an_order_goes_to_the_hosts_of_its_plans_network(shop, site):
     assert "sold-out" in await shop.refused("POST", "instances", order_of("late", "in-a"), who="acme")
 
 
+@pytest.mark.parametrize(("with_address", "other"), [("h1", "h2"), ("h2", "h1")])
+async def test_an_order_prefers_a_host_to_which_a_free_address_is_bound(shop, site, with_address, other):
+    async with shop.database.transaction() as transaction:
+        wanted = capabilities.labels([capabilities.INSTANCE_UPSTREAM_MACS])
+        await nodes.change_labels(transaction, node_id=with_address, source=nodes.SYSTEM, wanted=wanted)
+    bound = {"address": "192.0.2.133", "mac_address": "02:00:00:a1:b2:c3", "node_id": with_address}
+    await shop.ask("POST", "mac-addresses", {"items": [bound], "network": "rented"})
+    await shop.ask("POST", "plans", {"name": "rented", "network": "rented"})
+    await shop.ask("PATCH", "customers/acme", {"plans": ["rented"]})
+    assert [await order(site, f"web{n}", "rented") for n in range(2)] == [with_address] * 2
+    await site.vanish(with_address)
+    assert await order(site, "late", "rented") == other
+
+
 async def test_migrations_drains_and_recoveries_stay_there_unless_the_operator_names_a_host(shop, site):
     await order(site, "web", "in-a")
     assert await drained(shop) == {"web": None}

@@ -154,6 +154,8 @@ class Demand:
     spread: SpreadGroupPlacement | None = None
     preferred: tuple[Requirement, ...] = ()
     """A host without these labels is taken only if no other fits."""
+    preferred_nodes: frozenset[str] = frozenset()
+    """Another node is taken only if none of these fits. Empty: no preference."""
     machine_type: str = ""
     """A host whose QEMU lacks this type is a last resort: the guest cannot migrate there live, and changes type."""
     data_bytes: int | None = None
@@ -186,13 +188,19 @@ class Demand:
         """Return how much memory must really be free for it."""
         return self.memory_bytes + self.emulator_bytes if self.touched_bytes is None else self.touched_bytes
 
+    @property
+    def has_preferences(self) -> bool:
+        """Return whether a host can have `drawbacks`."""
+        return bool(self.spread or self.preferred or self.preferred_nodes or self.machine_type)
+
     def drawbacks(self, host: Host) -> tuple[int, int]:
         """Return how many members of its spread group a host has, and how many preferences it misses."""
         lacks_labels = not meets(host, self.preferred)
+        is_other_node = bool(self.preferred_nodes) and host.node_id not in self.preferred_nodes
         lacks_machine_type = emulators.lacks_machine(host.room.emulator, self.machine_type)
         # `spread.taken` has the host id of each member of the spread group.
         group_members = self.spread.taken.count(host.node_id) if self.spread else 0
-        return group_members, lacks_labels + lacks_machine_type
+        return group_members, lacks_labels + is_other_node + lacks_machine_type
 
     @property
     def emulator_bytes(self) -> int:
@@ -406,7 +414,7 @@ def fit(host: Host, demand: Demand, models: Sequence[str] = ()) -> Fit | str:
     `models` are the GPU models that the instance may get.
     """
     found = _fit_without_preferences(_as_if_back_online(host, demand.awaits_since_ms), demand, models)
-    if isinstance(found, str) or not (demand.spread or demand.preferred or demand.machine_type):
+    if isinstance(found, str) or not demand.has_preferences:
         return found
     if demand.spread and not demand.spread.soft and host.node_id in demand.spread.taken:
         return SPREAD_GROUP

@@ -26,8 +26,20 @@ __all__: list[str] = []
 
 async def restrict_order_placement(queries: Queries, entry: InstanceSpec, needed: Demand) -> Demand:
     """Limit the hosts of a new instance."""
-    network = await _network_of(queries, entry)
-    return needed if network is None else replace(needed, network=(*needed.network, *network.requirements))
+    if (network := await _plan_network(queries, entry)) is None:
+        return needed
+    needed = await _prefer_hosts_with_free_ips(queries, needed, network)
+    return replace(needed, network=(*needed.network, *network.requirements))
+
+
+async def _prefer_hosts_with_free_ips(queries: Queries, needed: Demand, network: Network) -> Demand:
+    """Prefer the hosts on which the instance can get a floating IP, if the upstream binds addresses to hosts.
+
+    A host whose addresses are sold out takes no public instances, so it tends to have the most room. It is not
+    excluded, because many private-only instances never need an address.
+    """
+    restricted = await networks.restrict_to_hosts_with_free_ips(queries, replace(needed, only=()), network.name)
+    return replace(needed, preferred_nodes=frozenset().union(*(node_ids for _, node_ids in restricted.only)))
 
 
 async def restrict_migration_placement(
@@ -74,11 +86,15 @@ async def check_plan_change(
 
 async def _network_of(queries: Queries, spec: InstanceSpec) -> Network | None:
     """Return the network of a private-only instance's plan, if it exists and has a selector."""
+    network = await _plan_network(queries, spec)
+    return network if network is not None and network.selector else None
+
+
+async def _plan_network(queries: Queries, spec: InstanceSpec) -> Network | None:
     if not (spec.private_only and spec.plan):
         return None
     plan = await catalog.plan(queries, spec.plan, version=spec.plan_version)
-    network = None if plan is None else await pools.get(queries, plan.network)
-    return network if network is not None and network.selector else None
+    return None if plan is None else await pools.get(queries, plan.network)
 
 
 async def _is_outside(queries: Queries, instance_id: str, network: Network) -> bool:
