@@ -2,13 +2,15 @@
 
 # ruff: noqa: F811 - fixtures
 
+from collections import Counter
 from decimal import Decimal
 
 import pytest
 
-from bettercompute.billing.tariff import gpu_model_name_for_meter, gpu_price
+from bettercompute.billing.tariff import PriceList, gpu_model_name_for_meter, gpu_price
 from bettercompute.capacity import gpus
 from bettercompute.errors import Refused
+from bettercompute.models.times import rfc3339
 from bettercompute.protocol import capabilities, gpu_models, messages
 from bettercompute.services.bookings import lifecycle
 from bettercompute.services.capacity import room as rooms
@@ -17,8 +19,9 @@ from bettercompute.services.doctor.finding import DoctorContext, Level
 from bettercompute.store import instances, nodes
 from tests.instances.made_up_hosts import host_room
 from tests.instances.reporting_plane import status
-from tests.instances.shop import GIB, HOUR_MS, api_context, context, folder, shop, store  # noqa: F401 - fixtures
+from tests.instances.shop import GIB, HOUR_MS, api_context, at, context, folder, shop, store  # noqa: F401 - fixtures
 from tests.instances.shop_gpus import gpus as fleet  # noqa: F401 - fixture
+from tests.instances.shop_restores import back_up
 
 H100, FORMER = "NVIDIA H100 80GB HBM3", "GH100 [H100 SXM5 80GB]"
 PLAIN, TI = "GA104 [GeForce RTX 3070]", "GA104 [GeForce RTX 3070 Ti]"
@@ -156,11 +159,95 @@ async def test_a_variant_that_0_5_0_has_sold_keeps_its_price_and_the_doctor_says
     assert f"instances pay another price for {TI}" in (await doctor(shop)).sentence
 
 
-async def test_the_doctor_names_the_instances_that_a_split_price_misses(shop):
-    await sell(shop, H100, {"H100": "2.50"})
+async def gpu_amounts_by_day(shop, kind="gpu"):
+    await shop.close_days()
+    amounts = Counter()
+    for line in await shop.lines():
+        if line["kind"] == kind:
+            amounts[line["day"]] += Decimal(line["amount"])
+    return [amounts[day] for day in sorted(amounts)]
+
+
+@pytest.mark.parametrize(
+    ("listed", "first", "change", "hourly_before"),
+    [
+        (H100, {}, {"H100 SXM5": "3"}, 0),
+        (H100, {"H100": "2"}, {"H100": None, "H100 SXM5": "3"}, 2),
+        (H100, {"H100": "2"}, {"H100 SXM5": "3"}, 2),
+        (H100, {"H100 SXM5": "2"}, {"H100 SXM5": None, "HBM3": "3"}, 2),
+        (TI, {"*": "1"}, {"RTX 3070 Ti": "3"}, 1),
+        (TI, {"3070 Ti": "3"}, {"GeForce RTX 3070": "1"}, 3),
+    ],
+    ids=["unpriced", "split", "more exact", "back from an alias", "name of pci.ids", "longer but less exact"],
+)
+async def test_a_later_price_applies_to_an_existing_instance_from_then_on(shop, listed, first, change, hourly_before):
+    await sell(shop, listed, first)
+    await order(shop, "vm", listed, listed=listed)
+    await shop.turn_to(at(2, 12))
+    await shop.close_days()
+    closed = await shop.lines()
+    await shop.ask("PATCH", "prices", {"gpus": change})
+    await shop.turn_to(at(3))
+    await shop.ask("PATCH", "prices", {"volume_gib": "1", "gpus": {"L4": "1"}})
+    await shop.turn_to(at(4, 6))
+    assert await gpu_amounts_by_day(shop) == [24 * hourly_before, 12 * hourly_before + 12 * 3, 24 * 3]
+    assert (await shop.lines())[: len(closed)] == closed
+    assert "instances pay" not in (await doctor(shop)).sentence
+
+
+async def test_an_instance_returns_to_the_general_price(shop):
+    await sell(shop, H100, {"*": "1"})
     await order(shop, "vm", "H100", listed=H100)
-    await shop.ask("PATCH", "prices", {"gpus": {"H100": None, "H100 SXM5": "3"}})
-    assert f"instances pay the general price for {H100}" in (await doctor(shop)).sentence
+    for day, price in ((2, "3"), (3, None)):
+        await shop.turn_to(at(day))
+        await shop.ask("PATCH", "prices", {"gpus": {"H100 SXM5": price}})
+    await shop.turn_to(at(4, 6))
+    assert await gpu_amounts_by_day(shop) == [24, 72, 24]
+
+
+async def test_a_backdated_price_applies_to_an_existing_instance(shop):
+    await sell(shop, H100, {"*": "1"})
+    await order(shop, "vm", "H100", listed=H100)
+    await shop.turn_to(at(1, 1))
+    backup = await back_up(shop)
+    await shop.turn_to(at(1, 10))
+    await backup.restore(reporting=())
+    await shop.ask("PATCH", "prices", {"volume_gib": "1"})
+    await shop.ask("PATCH", "prices", {"gpus": {"H100 SXM5": "3"}, "since": rfc3339(at(1, 4))})
+    await shop.turn_to(at(1, 12))
+    assert (await shop.costs())["vm", "gpu"] == 4 * 1 + 8 * 3
+
+
+@pytest.mark.parametrize(
+    ("first", "changes", "price"),
+    [
+        ({"*": "1", "H100": "2"}, [{"*": "1.50", "L4": "9"}], "1.50"),
+        ({"*": "1", "H100": "2"}, [{"H100": "3"}], "3"),
+        ({"H100 HBM3": "2", FORMER: "1"}, [{"H100 HBM3": "3"}], "1"),
+        ({"H100 HBM3": "2"}, [{"H100 HBM3": "3"}, {FORMER: "1"}], "1"),
+    ],
+)
+async def test_only_a_change_for_its_model_reprices_an_instance_that_0_5_0_has_sold(shop, first, changes, price):
+    await sell(shop, FORMER, first)
+    await order(shop, "old", "H100", listed=H100)
+    await shop.database.query("UPDATE intervals SET item = $1 WHERE kind = 'gpu'", FORMER)
+    for change in changes:
+        await shop.ask("PATCH", "prices", {"gpus": change})
+    assert await hourly(shop) == {"old": Decimal(price)}
+
+
+@pytest.mark.parametrize(("first", "amounts"), [({}, [0, 36, 72]), ({"*": "1"}, [24, 24, 24])])
+async def test_a_later_price_applies_only_to_a_booking_that_had_none(shop, fleet, first, amounts):
+    await shop.ask("POST", "capacity/disable", {"node_ids": ["h1"]})
+    await shop.allow(gpus=8)
+    await shop.ask("PATCH", "prices", {"gpus": first})
+    await fleet.add("g1")
+    await fleet.becomes(await fleet.book(gpus=1, hours=100), "active")
+    await shop.turn_to(at(2, 12))
+    await shop.close_days()
+    await shop.ask("PATCH", "prices", {"gpus": {"H100 SXM5": "3"}})
+    await shop.turn_to(at(4, 6))
+    assert await gpu_amounts_by_day(shop, "booking") == amounts
 
 
 def test_no_name_stands_for_two_models():
@@ -184,7 +271,7 @@ def test_no_name_stands_for_two_models():
 )
 def test_the_doctor_compares_prices_with_gpus(priced, listed, level, words):
     prices = {f"gpu:{name}": price for price, name in enumerate(("*", *priced))}
-    finding = gpu_prices.build_finding(prices, listed=listed, billed=[])
+    finding = gpu_prices.build_finding(PriceList(0, prices), listed=listed, billed=[])
     assert (finding.level, words in finding.sentence) == (level, True), finding
 
 

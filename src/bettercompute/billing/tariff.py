@@ -10,6 +10,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
+from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from bettercompute.billing.meters import Kind, Meter
@@ -76,6 +77,16 @@ class PriceList(NamedTuple):
 
     since_ms: int
     prices: Mapping[str, int]
+    gpu_price_names: Mapping[str, str] = MappingProxyType({})
+    """For a name under which GPUs are billed, the name of their price. Other names get a price by their words."""
+
+    def gpu_price(self, model: str) -> int | None:
+        """Return the hourly price of the GPU model that a meter has stored."""
+        price = self.prices.get(GPU + self.gpu_price_names[model]) if model in self.gpu_price_names else None
+        return gpu_price(model, self.prices) if price is None else price
+
+
+NO_PRICES: Final = PriceList(0, {})
 
 
 class Tariff:
@@ -85,19 +96,23 @@ class Tariff:
         self._plans = {(plan.name, plan.version): plan for plan in plans}
         self._starts_ms = [price_list.since_ms for price_list in price_lists]
         # No prices apply before the first price list, so item N has the prices after N lists have started.
-        self._prices: list[Mapping[str, int]] = [{}, *(price_list.prices for price_list in price_lists)]
+        self._lists = [NO_PRICES, *price_lists]
 
     def plan_of(self, meter: Meter) -> Plan | None:
         """Return the plan of an instance. None: it has none, or a restored database has forgotten it."""
         return self._plans.get((meter.item, meter.plan_version))
 
-    def prices_at(self, at_ms: int) -> Mapping[str, int]:
+    def list_at(self, at_ms: int) -> PriceList:
         """Return the price list that is in force at a moment."""
-        return self._prices[bisect_right(self._starts_ms, at_ms)]
+        return self._lists[bisect_right(self._starts_ms, at_ms)]
+
+    def prices_at(self, at_ms: int) -> Mapping[str, int]:
+        """Return the prices that are in force at a moment."""
+        return self.list_at(at_ms).prices
 
     def frozen(self, at_ms: int) -> Tariff:
         """Return a tariff in which the prices of one moment apply at all times."""
-        return Tariff(self._plans.values(), [PriceList(0, self.prices_at(at_ms))])
+        return Tariff(self._plans.values(), [self.list_at(at_ms)._replace(since_ms=0)])
 
     def spans(self, meter: Meter, from_ms: int, until_ms: int) -> Iterator[tuple[int, int, Rate]]:
         """Split a period where the price list changes, and yield the start, the end and the rate of each part."""
@@ -117,7 +132,7 @@ class Tariff:
             return _rate(None if plan is None else plan.backups_monthly, Per.MONTH)
         if meter.kind in (Kind.GPU, Kind.BOOKING):
             # GPUs that come with a plan are included in the plan's price.
-            return UNPRICED if meter.plan_version else _rate(gpu_price(meter.item, prices), Per.HOUR)
+            return UNPRICED if meter.plan_version else _rate(self.list_at(at_ms).gpu_price(meter.item), Per.HOUR)
         if meter.kind == Kind.MACHINE:
             plan_key = MACHINE + meter.item.casefold()
             plan_prices = (price for key, price in prices.items() if key.casefold() == plan_key)
@@ -181,7 +196,7 @@ def gpu_model_name_for_booking(model: str, prices: Mapping[str, int], *, billed:
 
 
 def gpu_price(model: str, prices: Mapping[str, int]) -> int | None:
-    """Return the hourly price of the GPU model that a meter has stored.
+    """Return the hourly price that the words of a GPU model's name match.
 
     Aliases are not considered, so that a release with new aliases cannot change a running bill.
     """

@@ -184,6 +184,12 @@ async def billed_models(queries: Queries) -> set[str]:
     return {row["item"] for row in await queries.fetch("capacity_gpus.billed_models")}
 
 
+async def list_model_names_in_use(queries: Queries) -> set[str]:
+    """Return the model names that nodes list, that instances are billed under, or that bookings have."""
+    booked = {row["model"] for row in await queries.fetch("capacity_gpus.booked_models")}
+    return booked | await billed_models(queries) | await list_reported_models(queries)
+
+
 async def list_booking_billing(queries: Queries, *, allocation_ids: Sequence[str]) -> list[BookingBilling]:
     """Return these allocations by booking, with what decides the price of their GPUs."""
     rows = await queries.fetch("capacity_gpus.booking_billing", allocation_ids=list(allocation_ids))

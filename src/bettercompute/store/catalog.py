@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from dataclasses import asdict, replace
 
 from bettercompute.billing.plans import Plan
@@ -77,22 +77,29 @@ async def add_version(transaction: Transaction, forgotten: Plan) -> None:
 
 async def price_lists(queries: Queries) -> list[PriceList]:
     """Return every price list, the oldest first."""
-    return [PriceList(row["since_ms"], json.loads(row["prices"])) for row in await queries.fetch("catalog.price_lists")]
+    return [
+        PriceList(row["since_ms"], json.loads(row["prices"]), json.loads(row["gpu_price_names"]))
+        for row in await queries.fetch("catalog.price_lists")
+    ]
 
 
-async def put_prices(transaction: Transaction, prices: Mapping[str, int]) -> None:
-    """Let a price list apply from now on."""
-    await transaction.execute("catalog.put_prices", prices=json.dumps(prices))
+async def put_prices(transaction: Transaction, price_list: PriceList) -> None:
+    """Let a price list apply from now on, whatever its `since_ms`."""
+    await transaction.execute("catalog.put_prices", **_price_columns(price_list))
 
 
 async def put_past_prices(transaction: Transaction, past: PriceList) -> None:
     """Store a price list that has applied since an earlier time."""
-    await transaction.execute("catalog.put_past_prices", since_ms=past.since_ms, prices=json.dumps(past.prices))
+    await transaction.execute("catalog.put_past_prices", since_ms=past.since_ms, **_price_columns(past))
 
 
 async def tariff(queries: Queries) -> Tariff:
     """Return all prices that there have been."""
     return Tariff(await plans(queries, with_former=True), await price_lists(queries))
+
+
+def _price_columns(price_list: PriceList) -> dict[str, str]:
+    return {"prices": json.dumps(price_list.prices), "gpu_price_names": json.dumps(dict(price_list.gpu_price_names))}
 
 
 def _terms(plan: Plan) -> str:

@@ -12,10 +12,10 @@ from dataclasses import asdict, replace
 from typing import Any, Final
 
 from bettercompute import telemetry
-from bettercompute.billing import plans
+from bettercompute.billing import gpu_price_names, plans
 from bettercompute.billing.amounts import format_amount
 from bettercompute.billing.plans import Plan
-from bettercompute.billing.tariff import POOL_VOLUME, PriceList
+from bettercompute.billing.tariff import NO_PRICES, POOL_VOLUME, PriceList, Tariff
 from bettercompute.delivery.differences import differences
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
@@ -23,7 +23,7 @@ from bettercompute.services import selector_keys
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.ledger.lost_time import check_time
 from bettercompute.services.storage import disks
-from bettercompute.store import backup_plans, catalog, customers, ledger, lost_time, networks, sites
+from bettercompute.store import backup_plans, capacity_gpus, catalog, customers, ledger, lost_time, networks, sites
 from bettercompute.store.customers import Customer
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.text.quoting import shown
@@ -142,10 +142,15 @@ def terms_of(plan: Plan) -> dict[str, Any]:
     return asdict(plan) | texts | {"deny_out": list(plan.deny_out), "sites": list(plan.sites)}
 
 
-async def prices(queries: Queries) -> Mapping[str, int]:
+async def current_price_list(queries: Queries) -> PriceList:
     """Return the price list that applies now."""
     lists = await catalog.price_lists(queries)
-    return lists[-1].prices if lists else {}
+    return lists[-1] if lists else NO_PRICES
+
+
+async def prices(queries: Queries) -> Mapping[str, int]:
+    """Return the prices that apply now."""
+    return (await current_price_list(queries)).prices
 
 
 async def set_prices(
@@ -164,7 +169,8 @@ async def set_prices(
     ledger_state = await ledger.lock(transaction)
     former_currency = ledger_state.currency
     await catalog.lock(transaction)
-    before = await prices(transaction)
+    former_list = await current_price_list(transaction)
+    before = former_list.prices
     after = _merge_prices(before, asked)
     if len(after) > _PRICES_MAX:
         problem = f"there would be {len(after)} prices, and the limit is {_PRICES_MAX}"
@@ -187,7 +193,8 @@ async def set_prices(
         details["since"] = rfc3339(since_ms)
         await context.record(transaction, actor=asked_by, action="prices.set", target="prices/past", details=details)
     elif after != before:
-        await catalog.put_prices(transaction, after)
+        gpu_names = await capacity_gpus.list_model_names_in_use(transaction)
+        await catalog.put_prices(transaction, _changed_list(former_list, asked, gpu_names=gpu_names))
     changed = differences(
         {key: format_amount(price) for key, price in before.items()} | {"currency": former_currency},
         {key: format_amount(price) for key, price in after.items()} | {"currency": currency},
@@ -200,12 +207,17 @@ async def set_prices(
 async def _backdate(transaction: Transaction, changes: Mapping[str, int | None], *, since_ms: int) -> None:
     """Change some prices in every list from a past second on."""
     lists = await catalog.price_lists(transaction)
-    prices_then = next((price_list.prices for price_list in reversed(lists) if price_list.since_ms <= since_ms), {})
+    list_then = Tariff((), lists).list_at(since_ms)._replace(since_ms=since_ms)
     later_lists = [price_list for price_list in lists if price_list.since_ms > since_ms]
-    for price_list in (PriceList(since_ms, prices_then), *later_lists):
-        await catalog.put_past_prices(
-            transaction, PriceList(price_list.since_ms, _merge_prices(price_list.prices, changes))
-        )
+    gpu_names = await capacity_gpus.list_model_names_in_use(transaction)
+    for price_list in (list_then, *later_lists):
+        await catalog.put_past_prices(transaction, _changed_list(price_list, changes, gpu_names=gpu_names))
+
+
+def _changed_list(before: PriceList, changes: Mapping[str, int | None], *, gpu_names: Collection[str]) -> PriceList:
+    """Return a price list with some prices changed, also for the GPUs that are billed under `gpu_names`."""
+    merged = _merge_prices(before.prices, changes)
+    return PriceList(before.since_ms, merged, gpu_price_names.after_change(before, merged, in_use=gpu_names))
 
 
 def _merge_prices(before: Mapping[str, int], changes: Mapping[str, int | None]) -> dict[str, int]:

@@ -115,6 +115,10 @@ SELECT room FROM capacity WHERE room IS NOT NULL;
 -- other: read; a plan includes its GPUs
 SELECT DISTINCT item FROM intervals WHERE until IS NULL AND kind = 'gpu' AND plan_version = 0;
 
+-- name: capacity_gpus.booked_models
+-- other: read
+SELECT DISTINCT model FROM bookings WHERE ends_at > compute_now();
+
 -- name: capacity_gpus.booking_billing
 -- other: read under the locks of these allocations; the names are those of the whole booking, with its ended allocations
 SELECT to_ms(b.created_at) AS made_at_ms, array_agg(a.allocation_id) AS allocation_ids,

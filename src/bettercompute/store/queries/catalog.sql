@@ -45,15 +45,18 @@ INSERT INTO plans (name, version, terms, on_sale) VALUES (:name, :version, :term
 
 -- name: catalog.price_lists
 -- other: read
-SELECT to_ms(since) AS since_ms, prices::text AS prices FROM price_lists ORDER BY since;
+SELECT to_ms(since) AS since_ms, prices::text AS prices, gpu_price_names::text AS gpu_price_names
+  FROM price_lists ORDER BY since;
 
 -- name: catalog.put_prices
 -- other: under catalog.lock; never before the last list, whatever the clock has done
-INSERT INTO price_lists (since, prices)
-SELECT greatest(date_trunc('second', compute_now()), max(since)), :prices::text::jsonb FROM price_lists
-ON CONFLICT (since) DO UPDATE SET prices = excluded.prices;
+INSERT INTO price_lists (since, prices, gpu_price_names)
+SELECT greatest(date_trunc('second', compute_now()), max(since)), :prices::text::jsonb, :gpu_price_names::text::jsonb
+  FROM price_lists
+ON CONFLICT (since) DO UPDATE SET prices = excluded.prices, gpu_price_names = excluded.gpu_price_names;
 
 -- name: catalog.put_past_prices
 -- other: under catalog.lock and the ledger's lock
-INSERT INTO price_lists (since, prices) VALUES (at_ms(:since_ms), :prices::text::jsonb)
-ON CONFLICT (since) DO UPDATE SET prices = excluded.prices;
+INSERT INTO price_lists (since, prices, gpu_price_names)
+VALUES (at_ms(:since_ms), :prices::text::jsonb, :gpu_price_names::text::jsonb)
+ON CONFLICT (since) DO UPDATE SET prices = excluded.prices, gpu_price_names = excluded.gpu_price_names;

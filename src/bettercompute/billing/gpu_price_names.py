@@ -1,0 +1,59 @@
+"""Decide, when prices change, which price the GPUs get that are sold already. See docs/customers/plans.md.
+
+A meter keeps one name of its GPU's model, and a later price may be set under another. The ledger ignores aliases, so
+that a release with new ones changes no bill. Each price list therefore stores which price each name gets. Earlier
+lists stay as they are, and so do the bills of earlier times.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from bettercompute.billing.tariff import GPU, PriceList, priced_models
+from bettercompute.capacity.gpus import closest_name, find_most_specific_name
+from bettercompute.protocol.gpu_models import current_name, names_of
+
+__all__: list[str] = []
+
+
+def after_change(before: PriceList, prices: Mapping[str, int], *, in_use: Collection[str]) -> dict[str, str]:
+    """Return `gpu_price_names` for the list that replaces `before`. `in_use` are the listed and the billed names.
+
+    If the change affects a model, all its meters pay what a new order pays. Other meters keep their price, even one
+    that an earlier release has given them.
+    """
+    priced_names = priced_models(prices)
+    price_names = dict(before.gpu_price_names)
+    for model in _models_of({*in_use, *price_names}):
+        if _is_affected(model, before=before.prices, after=prices):
+            price_names |= dict.fromkeys(names_of(model), closest_name(model, priced_names) or "")
+    return {
+        name: price_name
+        for name, price_name in price_names.items()
+        if price_name in priced_names and not _is_priced_former_name(name, priced_names)
+    }
+
+
+def _models_of(names: Collection[str]) -> list[str]:
+    """Return the models that these names stand for, each under its current name."""
+    current_names = {current_name(name) for name in names if name}
+    # `current_name` does not recognise a name of pci.ids without its brackets.
+    aliases = {alias for name in current_names for alias in names_of(name) if alias != name}
+    return sorted(current_names - aliases)
+
+
+def _is_affected(model: str, *, before: Mapping[str, int], after: Mapping[str, int]) -> bool:
+    """Return whether a new order of a model gets another price, or one of its names matches another price."""
+
+    def matches(prices: Mapping[str, int]) -> tuple[object, ...]:
+        priced_names = priced_models(prices)
+        ordered_name = closest_name(model, priced_names)
+        own_price = None if ordered_name is None else prices[GPU + ordered_name]
+        return ordered_name, own_price, [find_most_specific_name(name, priced_names) for name in names_of(model)]
+
+    return matches(before) != matches(after)
+
+
+def _is_priced_former_name(name: str, priced_names: Collection[str]) -> bool:
+    """Return whether a name that an earlier release has sold GPUs under has a price for exactly that name."""
+    return current_name(name) != name and name in priced_names
