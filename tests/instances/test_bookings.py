@@ -5,16 +5,20 @@ from dataclasses import replace
 import pytest
 
 from bettercompute.controllers.retention import DAY_MS, RetentionController
+from bettercompute.daemon.config import DaemonConfig
+from bettercompute.daemon.devices.files import CAPABILITIES
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.assignments import slice_of
+from bettercompute.services import nodes
 from bettercompute.services.bookings import lifecycle
 from bettercompute.services.capacity import hosts as capacity_hosts
 from bettercompute.services.migration import losses
 from bettercompute.store import bookings, conditions
 from tests.event_payloads import documented_events as documented_events  # noqa: PLC0414 - a fixture
-from tests.instances.gpu_fleet import HOUR_MS, WORLD
+from tests.instances.gpu_fleet import HOUR_MS, WORLD, GpuNode
 from tests.instances.gpu_fleet import fleet as fleet  # noqa: PLC0414 - a fixture
+from tests.instances.made_up_hosts import add_host
 
 
 def slice_name(booking):
@@ -193,6 +197,80 @@ async def test_a_lost_node_ends_its_allocations_and_loses_nothing_if_it_returns(
     assert (len(node.gpus.processes), node.gpus.resets) == (8, {})
     await fleet.until(lambda: len(node.section.assignments) == 1)
     assert [one.stage for one in (await fleet.get(distant)).allocations] == ["ended", "booked"]
+
+
+async def install(fleet, *, model=None, has_driver=True):
+    """Connect a server with an empty disk as g1."""
+    await fleet.nodes["g1"].part.close()
+    node = fleet.nodes["g1"] = GpuNode("g1", fleet.now_ms)
+    for device in node.gpus.devices:
+        device.model, device.uuid = model or device.model, device.uuid if has_driver else ""
+    await node.part.start(DaemonConfig())
+    await fleet.connect(node, True)
+    await fleet.until(lambda: node.signed is not None and node.signed.room.devices)
+    return node
+
+
+async def book_and_lose(fleet):
+    node = await fleet.add("g1")
+    running = await fleet.becomes(await fleet.book(), "active")
+    distant = await fleet.book(in_hours=48)
+    await lose(fleet, node)
+    await fleet.controller.reconcile()
+    return running, distant
+
+
+async def states(fleet, *booked):
+    return [(await fleet.get(booking)).state for booking in booked]
+
+
+async def test_a_server_with_another_model_gets_no_booking_of_a_lost_node(fleet):
+    running, distant = await book_and_lose(fleet)
+    await install(fleet, model="NVIDIA L4")
+    assert await states(fleet, running, distant) == ["ended", "ended"]
+    assert not (await fleet.section("g1")).assignments
+    await fleet.add("g2")
+    await fleet.ask(lifecycle.repair, running.booking_id)
+    assert (await fleet.becomes(running, "active")).node_ids == ["g2"]
+
+
+async def test_a_reinstalled_server_gets_its_bookings_once_its_driver_names_the_gpus(fleet):
+    running, distant = await book_and_lose(fleet)
+    await install(fleet, model="nvidia 10de:2330", has_driver=False)
+    await install(fleet)
+    await fleet.becomes(running, "active")
+    await fleet.becomes(distant, "booked")
+
+
+async def test_a_new_node_gets_a_booking_of_a_forgotten_one_only_by_a_repair(fleet):
+    running, distant = await book_and_lose(fleet)
+    await nodes.forget(fleet.context, node_id="g1", forgotten_by="test")
+    await fleet.nodes.pop("g1").part.close()
+    await fleet.add("g1")
+    assert await states(fleet, running, distant) == ["ended", "ended"]
+    await fleet.becomes(running, "ended", "host-forgotten")
+    await fleet.ask(lifecycle.repair, running.booking_id, node_id="g1")
+    await fleet.becomes(running, "active")
+    await fleet.ask(lifecycle.end, distant.booking_id)
+    await fleet.becomes(await fleet.book(in_hours=48), "booked")
+
+
+async def test_a_forgotten_server_that_still_runs_a_booking_keeps_it(fleet):
+    running, _ = await book_and_lose(fleet)
+    node = fleet.nodes["g1"]
+    node.gpus.run(*running.allocations[0].devices)
+    await nodes.forget(fleet.context, node_id="g1", forgotten_by="test")
+    await add_host(fleet.database, "g1", claimed=CAPABILITIES)
+    await fleet.connect(node, True)
+    await fleet.becomes(running, "active")
+    assert (len(node.gpus.processes), node.gpus.resets) == (8, {})
+
+
+async def test_another_model_puts_the_booking_of_a_node_that_was_never_lost_at_risk(fleet):
+    await fleet.add("g1")
+    booking = await fleet.book(in_hours=2)
+    await install(fleet, model="NVIDIA L4")
+    assert "at risk: device-missing" in await fleet.events(booking)
 
 
 async def test_a_daemon_that_is_downgraded_or_upgraded_in_the_middle_of_a_booking(fleet):

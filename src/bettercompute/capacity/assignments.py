@@ -26,6 +26,7 @@ from bettercompute.capacity import gpus
 from bettercompute.capacity.booking_states import (
     DEVICE_FAULT,
     DEVICE_MISSING,
+    HOST_FORGOTTEN,
     HOST_LOST,
     NODE_AWAY,
     NOT_CLEAN,
@@ -37,7 +38,7 @@ from bettercompute.capacity.deliveries import Outage
 from bettercompute.capacity.room import SIZE_BYTES_MAX
 from bettercompute.errors import Refused
 from bettercompute.pki.attestation import AHEAD_MAX_MS
-from bettercompute.protocol import gpu_faults, messages
+from bettercompute.protocol import gpu_faults, gpu_models, messages
 from bettercompute.protocol.assignments import BINDINGS, KUBERNETES, OTHER_CLUSTER
 from bettercompute.protocol.limits import MAX_DEVICES
 from bettercompute.protocol.statuses import Reason, refuse
@@ -52,8 +53,10 @@ __all__ = [
     "advance",
     "compose",
     "end",
+    "forgotten",
     "found_again",
     "granted",
+    "is_on_server",
     "lost",
     "read_report",
 ]
@@ -300,6 +303,37 @@ def lost(one: Allocation, *, away_since_ms: int = 0) -> Allocation:
     message = _NODE_PROBLEM_MESSAGES[HOST_LOST].format(one.node_id)
     one = _with_stage(_with_offline_outage(one, since_ms=away_since_ms) if away_since_ms else one, State.ENDED)
     return replace(one, risk=HOST_LOST, reason=HOST_LOST, message=message)
+
+
+def forgotten(one: Allocation) -> Allocation:
+    """Return an allocation whose node is removed, so that a new node of that name does not inherit it."""
+    if one.risk != HOST_LOST:
+        return one
+    return replace(one, reason=HOST_FORGOTTEN, message=f"node {one.node_id} was declared lost, and then forgotten")
+
+
+def is_on_server(one: Allocation, node: Node) -> bool:
+    """Return whether an allocation belongs to the server that has its node's name now.
+
+    Only a lost allocation may not, and then it stays lost until a repair. A reinstalled server has no record of it, but
+    still has the booked model.
+    """
+    statuses = node.statement.assignments if node.statement else ()
+    if one.risk != HOST_LOST or any(status.allocation_id == one.allocation_id for status in statuses):
+        return True
+    if one.reason == HOST_FORGOTTEN:
+        return False
+    if node.is_old or not one.model:  # there is nothing to compare
+        return True
+    has_model = gpu_models.current_name(one.model) in {device.model for device in node.devices}
+    return has_model and not _has_other_model(one, node)
+
+
+def _has_other_model(allocation: Allocation, node: Node) -> bool:
+    """Return whether the node has GPUs at the booked PCI addresses, but none of the booked model."""
+    # Only the driver reports a UUID. Without the driver, the same GPU may have another name.
+    models = {device.model for device in node.devices if device.uuid and device.device_id in allocation.devices}
+    return bool(allocation.model and models) and gpu_models.current_name(allocation.model) not in models
 
 
 def found_again(one: Allocation) -> Allocation:
@@ -681,6 +715,8 @@ def _risk(allocation: Allocation, node: Node, obstacle: str, holders: Mapping[st
         return DEVICE_MISSING
     if fault_risk:
         return fault_risk
+    if _has_other_model(allocation, node):
+        return DEVICE_MISSING
     if allocation.binding == KUBERNETES and node.room is not None and not is_cluster_of(node.room, allocation.owner):
         return OTHER_CLUSTER
     return NOT_CLEAN if allocation.state(node.now_ms) is not State.ACTIVE and _unclean_message(allocation, node) else ""

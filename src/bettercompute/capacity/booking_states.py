@@ -18,6 +18,7 @@ from bettercompute.protocol import messages
 __all__ = [
     "DEVICE_FAULT",
     "DEVICE_MISSING",
+    "HOST_FORGOTTEN",
     "HOST_LOST",
     "NODE_AWAY",
     "NOT_CLEAN",
@@ -30,6 +31,7 @@ __all__ = [
 ]
 
 HOST_LOST: Final = "host-lost"
+HOST_FORGOTTEN: Final = "host-forgotten"
 NODE_AWAY: Final = "node-away"
 NOT_CLEAN: Final = "device-not-clean"
 DEVICE_FAULT: Final = "device-fault"
@@ -62,6 +64,8 @@ class Allocation:
     memory_bytes: int
     starts_at_ms: int
     ends_at_ms: int
+    model: str = ""
+    """The booking's GPU model. Empty: it is not known."""
     devices: Mapping[str, str] = field(default_factory=dict)
     """For each device id: the GPU that it is a MIG part of, or an empty text."""
     held: frozenset[str] = frozenset()

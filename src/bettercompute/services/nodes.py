@@ -10,6 +10,7 @@ from bettercompute import telemetry
 from bettercompute.delivery.commands import CommandState
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import identities, node_groups
+from bettercompute.services.bookings import hosts as bookings
 from bettercompute.services.capacity import hosts
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.unknown_node import no_node
@@ -107,6 +108,7 @@ async def forget_in(
         )
     if not wiped:  # the hourly limit applies, as in `revoke`
         await identities.count_ending(transaction, node_id=node_id)
+    await bookings.forget(transaction, node_id)
     ended = await node_locks.forget(
         transaction,
         node_id=node_id,

@@ -66,6 +66,7 @@ _READ_COLUMNS: Final = (
     "memory_bytes",
     "owner",
     "binding",
+    "model",
     "replaced_by",
     "handed_over_at_ms",
 )

@@ -31,7 +31,7 @@ from bettercompute.store import bookings, capacity, capacity_gpus, instances, in
 from bettercompute.store.database import Transaction
 from bettercompute.store.intervals import Adopted
 
-__all__ = ["Taken", "give_up", "take"]
+__all__ = ["Taken", "forget", "give_up", "take"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,7 +95,11 @@ async def take(
     reported_bookings = await bookings.get_many(transaction, reported_booking_ids)
     owners = {booking.booking_id: booking.owner for booking in reported_bookings}
     # The node is not lost now, so undo what an earlier declaration of its loss did to its allocations.
-    allocations = map(assignments.found_again, found.allocations)
+    allocations = [
+        assignments.found_again(allocation)
+        for allocation in found.allocations
+        if assignments.is_on_server(allocation, node)
+    ]
     # `foreign` has the reported allocation ids that belong to other nodes or to instances.
     reading = assignments.read_report(node, allocations, foreign=found.foreign_ids, owners=owners)
     new_booking_ids = await _insert_missing_rows(transaction, node, reading, found.allocations)
@@ -119,6 +123,16 @@ async def give_up(context: ServiceContext, transaction: Transaction, node_id: st
     ended = [assignments.lost(allocation, away_since_ms=found.away_since_ms) for allocation in before]
     await rows.write(context, transaction, ended, before=before)
     return sorted({allocation.booking_id for allocation in before if allocation.stage is not State.ENDED})
+
+
+async def forget(transaction: Transaction, node_id: str) -> None:
+    """Keep a node's lost allocations from the next node of its name. The caller holds its lock, and removes it next."""
+    before = {
+        allocation.allocation_id: allocation
+        for allocation in (await bookings.of_node(transaction, node_id)).allocations
+    }
+    if before:
+        await bookings.set_allocations(transaction, list(map(assignments.forgotten, before.values())), before=before)
 
 
 def _checked(statement: messages.AttestedReportBody | None) -> tuple[messages.AttestedReportBody | None, list[str]]:

@@ -58,7 +58,7 @@ SELECT b.booking_id
 
 -- name: bookings.allocations
 -- other: read; by their own ids, or by those of their bookings
-SELECT a.allocation_id, a.booking_id, a.node_id, b.owner, b.binding, b.vcpus, b.memory_bytes,
+SELECT a.allocation_id, a.booking_id, a.node_id, b.owner, b.binding, b.vcpus, b.memory_bytes, b.model,
        to_ms(a.starts_at) AS starts_at_ms, to_ms(a.ends_at) AS ends_at_ms, a.state AS stage, a.assignment AS entry,
        a.reported, a.reason, a.message, a.risk, a.replaced_by, d.device_ids, d.parent_ids, d.held,
        to_ms(a.handed_over_at) AS handed_over_at_ms, a.outages::text AS outages, a.waited_for
