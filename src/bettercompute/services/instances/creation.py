@@ -47,6 +47,7 @@ from bettercompute.services.instances.sales import NO_ORDER, Order
 from bettercompute.services.network import (
     connections,
     firewall_members,
+    floating_addresses,
     mac_specs,
     networks,
     order_addresses,
@@ -60,7 +61,7 @@ from bettercompute.store import instances
 from bettercompute.store.customers import Customer
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Instance
-from bettercompute.store.volumes import Volume
+from bettercompute.store.volumes import BootedSystem, Volume
 from bettercompute.vms import changes, entries, imports, labels
 from bettercompute.vms.backups import kept_guests
 from bettercompute.vms.changes import Settings
@@ -158,6 +159,7 @@ async def create(
     join: Sequence[str] = (),
     publish: Sequence[str] = (),
     chosen_addresses: Sequence[str] = (),
+    for_addresses: Sequence[str] = (),
     vendor_data: bytes = b"",
     cluster_node_id: str | None = None,
     origin: DiskSource | None = None,
@@ -173,6 +175,7 @@ async def create(
 
     A backup brings the size of its disk, and its volumes unless `root_only` is set.
     `chosen_addresses` decide the network, even if the plan names another.
+    `for_addresses` are floating IPs that its host must be able to use.
     `cluster_node_id` is the host that a cluster has chosen for this member; the caller's choice is in `placing`.
     With an `origin`, the instance is imported, and `image` is not used. With ISO files and no image, its disk is empty.
     An empty `name` is derived from the title. With `is_test`, it is the test VM of a host's check.
@@ -206,8 +209,8 @@ async def create(
     resolved = replace(resolved, node_id=cluster_node_id or resolved.node_id)
     order = sales.with_extra_disk(order, plan)
     order, boot_volume = await ordered_volumes.check(asker, transaction, order, owner=owner, pool=resolved.pool)
-    if boot_volume is not None:
-        image = await ordered_volumes.image_for(transaction, boot_volume, named=image)
+    source = await ordered_volumes.system_for(transaction, boot_volume, named=image) if boot_volume else image
+    image = source if isinstance(source, str) else source.image.name
     if private_only:
         _check_private_only(join, has_addresses=bool(chosen_addresses) or placing.network != networks.DEFAULT)
         resolved = replace(
@@ -215,7 +218,7 @@ async def create(
         )
         spec.private_only = True
     settings = await _with_reserved_firewalls(transaction, settings, join, owner=owner)
-    system = System(options=options) if origin else await _find_system(asker, transaction, image, options, owner=owner)
+    system = System(options=options) if origin else await _find_system(asker, transaction, source, options, owner=owner)
     if root_only and system.source is not None:
         system = system._replace(source=replace(system.source, volumes=()))
     has_seed = bool(spec.ssh_authorized_keys or user_data or vendor_data)
@@ -236,7 +239,9 @@ async def create(
         await spread_groups.join(transaction, spec, spread_group)
     guest_systems.reset_tpm_if_requested(spec, options)
     spec.vendor_data_ref = await lifecycle.put_secret(asker, transaction, spec, "vendor-data", vendor_data)
-    node_id = await new.choose_host(transaction, customer, order, join=join, publish=publish)
+    node_id = await new.choose_host(
+        transaction, customer, order, join=join, publish=publish, for_addresses=for_addresses
+    )
     await recovery.check_new_instance(transaction)  # refuses after a database restore, until all hosts have reported
     if is_shop:
         _record_shop_order(spec, settings, order, image=image)
@@ -324,6 +329,7 @@ class _NewInstance:
         *,
         join: Sequence[str],
         publish: Sequence[str],
+        for_addresses: Sequence[str],
     ) -> str:
         """Return a host that has reserved all that the instance needs."""
         caller, spec, placing = self.caller, self.spec, self.placing
@@ -332,6 +338,7 @@ class _NewInstance:
             raise ports.not_behind_nat(spec.name)
         needed = await connections.demand(caller, transaction, needed, owner=spec.owner, join=join, publish=publish)
         needed = await plan_networks.restrict_order_placement(transaction, spec, needed)
+        needed = await floating_addresses.restrict_placement(transaction, needed, for_addresses, owner=spec.owner)
         needed = await spread_groups.avoid_group_hosts(transaction, spec, needed)
         if order.extra_addresses:
             needed = await order_addresses.restrict_placement(
@@ -481,8 +488,11 @@ async def _demand(
 
 
 async def _find_system(
-    caller: Asker, transaction: Transaction, image: str, options: GuestOptions, *, owner: str
+    caller: Asker, transaction: Transaction, image: str | BootedSystem, options: GuestOptions, *, owner: str
 ) -> System:
+    if isinstance(image, BootedSystem):
+        with_isos = await guest_systems.find(transaction, None, options, owner=owner)
+        return with_isos._replace(installed=image.image, guest=image.guest)
     if not (image or any(options.isos or ())):
         problem, fix = "the instance needs an image or an ISO", "give --image or --iso"
         raise refuse(Reason.BAD_REQUEST, problem, fix=fix, customer_fix="choose one")
