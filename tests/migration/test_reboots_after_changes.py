@@ -127,7 +127,7 @@ async def test_the_search_for_reboots_does_not_read_every_changed_node(shop, pat
         assert max(counts) < 20, "\n".join(plan)
 
 
-@pytest.mark.parametrize("reboot_in_s", [0, 60, 7_200])
+@pytest.mark.parametrize("reboot_in_s", [0, 60, 3_600])
 async def test_the_next_node_waits_until_the_last_is_back_from_its_scripts_reboot(shop, patching, reboot_in_s):
     await patching.begin_script(FLEET, drain=False)
     await end_script(patching, "h1", reboot_in_s=reboot_in_s)
@@ -142,8 +142,10 @@ async def test_the_next_node_waits_until_the_last_is_back_from_its_scripts_reboo
     assert (await patching.node(), await patching.scripts()) == ("succeeded : ", ["h2"])
 
 
-@pytest.mark.parametrize(("fields", "reboot_in_s"), [({}, None), ({"watch_ms": 0}, 60)])
-async def test_nothing_waits_for_a_script_that_does_not_reboot_or_is_not_watched(shop, patching, fields, reboot_in_s):
+@pytest.mark.parametrize(("fields", "reboot_in_s"), [({}, None), ({"watch_ms": 0}, 60), ({}, 3_601)])
+async def test_nothing_waits_for_a_script_that_does_not_reboot_soon_or_is_not_watched(
+    shop, patching, fields, reboot_in_s
+):
     await add_ceph(shop, "192.0.2.1", "192.0.2.2")
     await report(shop, "osd.7 is down")
     await patching.begin_script(FLEET, drain=False, **fields)
@@ -151,10 +153,19 @@ async def test_nothing_waits_for_a_script_that_does_not_reboot_or_is_not_watched
     assert await patching.scripts() == ["h2"]
 
 
+@pytest.mark.parametrize("fields", [{"drain": True}, {"drain": False, "watch_ms": 7_200_000}])
+async def test_a_distant_reboot_is_awaited_with_a_drain_or_a_long_watch_time(patching, fields):
+    await patching.stop_web()
+    await patching.begin_script(FLEET, **fields)
+    await end_script(patching, "h1", reboot_in_s=7_200)
+    await patching.work(after_s=7_000)
+    assert (await patching.end_check(), await patching.scripts()) == (0, [])
+
+
 @pytest.mark.parametrize("state", ["succeeded", "cancelled"])
 async def test_no_reboot_is_awaited_if_no_node_needs_the_slot(shop, patching, state):
     await patching.begin_script(["h1"] if state == "succeeded" else FLEET, drain=False)
-    await end_script(patching, "h1", reboot_in_s=7_200)
+    await end_script(patching, "h1", reboot_in_s=3_600)
     if state == "cancelled":
         await shop.ask("POST", f"{patching.path}/cancel")
         await patching.work()

@@ -13,7 +13,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.frames import ProtocolError
 from bettercompute.protocol.kinds import KINDS, decode_result
 from bettercompute.rollouts.waiting import describe_moment
-from bettercompute.rollouts.workflows import WorkflowState
+from bettercompute.rollouts.workflows import WorkflowState, WorkflowType
 from bettercompute.services.storage import reboots
 from bettercompute.store import rollout_watch, rollouts
 from bettercompute.store.database import Transaction
@@ -23,6 +23,7 @@ __all__: list[str] = []
 
 # `shutdown -r HH:MM` is at most a day away. A node that claims more must not keep its slot for longer.
 _DELAY_MS_MAX: Final = 25 * 3_600_000
+_SOON_MS: Final = 3_600_000
 
 
 async def record(transaction: Transaction, rollout: StoredRollout, nodes: Sequence[RunningNode]) -> list[RunningNode]:
@@ -34,7 +35,7 @@ async def record(transaction: Transaction, rollout: StoredRollout, nodes: Sequen
     due_ms = {
         workflow_id: rollout.now_ms + delay_ms
         for workflow_id, result in results.items()
-        if (delay_ms := _reboot_delay_ms(rollout.kind, result)) is not None
+        if (delay_ms := _reboot_delay_ms(rollout.kind, result)) is not None and _is_awaited(rollout, delay_ms)
     }
     notes = {key: f"its script has scheduled a reboot for {describe_moment(at_ms)}" for key, at_ms in due_ms.items()}
     await rollout_watch.schedule_reboots(transaction, rollout, due_ms=due_ms, notes=notes)
@@ -67,6 +68,15 @@ async def end_waits(transaction: Transaction, rollout: StoredRollout) -> None:
     await rollout_watch.allow_for_reboots(transaction, rollout, pending_ids)  # other rollouts must still spare Ceph
     if ended:
         await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
+
+
+def _is_awaited(rollout: StoredRollout, delay_ms: int) -> bool:
+    """Return whether a node's turn includes a reboot that is this far away.
+
+    Without a drain, a distant reboot is meant for a maintenance window, as in `shutdown -r 02:00`. Waiting for it would
+    move the other nodes' reboots to later nights.
+    """
+    return rollout.type == WorkflowType.DRAIN or delay_ms <= max(_SOON_MS, rollout.watch_ms)
 
 
 def _reboot_delay_ms(kind: str, encoded: bytes) -> int | None:
