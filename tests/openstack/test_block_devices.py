@@ -154,6 +154,16 @@ async def test_a_kept_volume_boots_as_before_and_pays_its_licence_when_its_image
         assert "panel" in [one.meter.item for one in billed]
 
 
+@pytest.mark.parametrize("named", ["old", "demo"])
+async def test_an_image_beside_a_kept_volume_does_not_change_its_firmware(cloud, shop, named):
+    await add_image(shop, firmware="uefi")
+    key = await keep_volume(cloud, await order_spec(cloud, device("image", image_id("old"), PLAN_GIB)))
+    await shop.ask("DELETE", "images/old")
+    await add_image(shop, sha256="e" * 64, firmware="bios")
+    spec = await order_spec(cloud, device("volume", key), image=image_id(named))
+    assert spec.image.firmware == "uefi"
+
+
 async def test_a_kept_volume_from_a_customers_image_boots_when_that_and_its_base_are_gone(cloud, shop):
     await shop.allow(backups=1)
     await add_image(shop, firmware="uefi", licences=["panel"])

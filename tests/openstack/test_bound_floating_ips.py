@@ -28,7 +28,7 @@ async def one_address_for_each_host(request, shop):
             await shop.ask("POST", "mac-addresses", {"items": [item], "network": "rented"})
         await shop.ask("POST", "plans", {"name": f"on-{node_id}", "network": pool["name"]})
     await shop.ask("PATCH", "customers/acme", {"plans": ["small", "on-h1", "on-h2"]})
-    await shop.allow(floating=2, networks=1, instances=9)
+    await shop.allow(floating=2, networks=2, instances=9)
 
 
 async def servers_by_host(shop):
@@ -43,14 +43,13 @@ async def allocate(cloud, **fields):
     return await add(cloud, "floatingip", floating_network_id=external_network.ID, **fields)
 
 
-async def port_with_floating_ip(cloud, shop, node_id):
+async def port_with_floating_ip(cloud, shop, node_id, name="ip"):
     """Return a port without a server, whose floating IP works only on this host."""
-    network = (await add(cloud, "network", name="lan"))["id"]
-    await add(cloud, "subnet", network_id=network, cidr="10.0.1.0/24")
+    network = (await add(cloud, "network", name=f"lan-{node_id}"))["id"]
+    await add(cloud, "subnet", network_id=network, cidr=f"10.0.{node_id[1]}.0/24")
     port = (await add(cloud, "port", network_id=network))["id"]
-    key = (await shop.ask("POST", "addresses", {"name": "ip", "owner": "acme", "address": IP_OF[node_id]}))[
-        "address_id"
-    ]
+    request = {"name": name, "owner": "acme", "address": IP_OF[node_id]}
+    key = (await shop.ask("POST", "addresses", request))["address_id"]
     await cloud.ask("PUT", f"network/floatingips/{key}", {"floatingip": {"port_id": port}})
     return port
 
@@ -77,6 +76,12 @@ async def test_each_server_of_a_port_goes_to_the_host_of_its_floating_ip(cloud, 
         assert (await shop.ask("GET", "addresses/ip"))["instance_id"] == server
         await cloud.ask("DELETE", f"compute/servers/{server}")
         await shop.obeys()
+
+
+async def test_a_server_is_created_although_no_host_reaches_the_floating_ips_of_all_its_ports(cloud, shop):
+    ports = [await port_with_floating_ip(cloud, shop, node_id, name=f"ip-{node_id}") for node_id in HOSTS]
+    server = await cloud.create("web", networks=[{"port": port} for port in ports])
+    assert len((await cloud.ask("GET", "network/ports", device_id=server))["ports"]) == 2
 
 
 async def test_a_server_is_refused_if_the_host_of_its_floating_ip_takes_none(cloud, shop):

@@ -59,7 +59,8 @@ async def system_for(queries: Queries, volume: Volume, *, named: str) -> str | B
     image = await images.get(queries, volume.system_image)
     if image is not None and _describes(image, volume, booted):
         return volume.system_image
-    if named:
+    # While the volume's image exists, a named one is ignored. It may be that image, with another system by now.
+    if named and (booted is None or image is None):
         return named
     if booted is None:
         problem = f"volume {volume.name} was made from no image that exists"
