@@ -224,9 +224,10 @@ async def states(fleet, *booked):
     return [(await fleet.get(booking)).state for booking in booked]
 
 
-async def test_a_server_with_another_model_gets_no_booking_of_a_lost_node(fleet):
+@pytest.mark.parametrize("has_driver", [True, False])
+async def test_a_server_with_another_model_gets_no_booking_of_a_lost_node(fleet, has_driver):
     running, distant = await book_and_lose(fleet)
-    await install(fleet, model="NVIDIA L4")
+    await install(fleet, model="NVIDIA L4", has_driver=has_driver)
     assert await states(fleet, running, distant) == ["ended", "ended"]
     assert not (await fleet.section("g1")).assignments
     await fleet.add("g2")
@@ -234,9 +235,11 @@ async def test_a_server_with_another_model_gets_no_booking_of_a_lost_node(fleet)
     assert (await fleet.becomes(running, "active")).node_ids == ["g2"]
 
 
-async def test_a_reinstalled_server_gets_its_bookings_once_its_driver_names_the_gpus(fleet):
+async def test_a_reinstalled_server_keeps_its_booked_gpus_until_its_driver_names_them(fleet):
     running, distant = await book_and_lose(fleet)
     await install(fleet, model="nvidia 10de:2330", has_driver=False)
+    with pytest.raises(Refused):
+        await fleet.book()
     await install(fleet)
     await fleet.becomes(running, "active")
     await fleet.becomes(distant, "booked")

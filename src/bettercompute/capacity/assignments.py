@@ -323,10 +323,20 @@ def is_on_server(one: Allocation, node: Node) -> bool:
         return True
     if one.reason == HOST_FORGOTTEN:
         return False
-    if node.is_old or not one.model:  # there is nothing to compare
+    # If the models cannot be compared, it keeps its GPUs. They could otherwise be sold again before it returns.
+    if node.is_old or not one.model or _has_unnamed_gpus(one, node):
         return True
     has_model = gpu_models.current_name(one.model) in {device.model for device in node.devices}
     return has_model and not _has_other_model(one, node)
+
+
+def _has_unnamed_gpus(allocation: Allocation, node: Node) -> bool:
+    """Return whether a booked PCI address has a GPU whose model only its missing driver could name."""
+    return any(
+        not device.uuid and not gpu_models.is_known(device.model)
+        for device in node.devices
+        if device.device_id in allocation.devices
+    )
 
 
 def _has_other_model(allocation: Allocation, node: Node) -> bool:

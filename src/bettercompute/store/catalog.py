@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import asdict, replace
 
 from bettercompute.billing.plans import Plan
@@ -83,14 +83,17 @@ async def price_lists(queries: Queries) -> list[PriceList]:
     ]
 
 
-async def put_prices(transaction: Transaction, price_list: PriceList) -> None:
-    """Let a price list apply from now on, whatever its `since_ms`."""
-    await transaction.execute("catalog.put_prices", **_price_columns(price_list))
+async def put_prices(
+    transaction: Transaction, prices: Mapping[str, int], *, gpu_price_names: Mapping[str, str] | None = None
+) -> None:
+    """Let a price list apply from now on."""
+    await transaction.execute("catalog.put_prices", **_price_columns(prices, gpu_price_names or {}))
 
 
 async def put_past_prices(transaction: Transaction, past: PriceList) -> None:
     """Store a price list that has applied since an earlier time."""
-    await transaction.execute("catalog.put_past_prices", since_ms=past.since_ms, **_price_columns(past))
+    columns = _price_columns(past.prices, past.gpu_price_names)
+    await transaction.execute("catalog.put_past_prices", since_ms=past.since_ms, **columns)
 
 
 async def tariff(queries: Queries) -> Tariff:
@@ -98,8 +101,8 @@ async def tariff(queries: Queries) -> Tariff:
     return Tariff(await plans(queries, with_former=True), await price_lists(queries))
 
 
-def _price_columns(price_list: PriceList) -> dict[str, str]:
-    return {"prices": json.dumps(price_list.prices), "gpu_price_names": json.dumps(dict(price_list.gpu_price_names))}
+def _price_columns(prices: Mapping[str, int], gpu_price_names: Mapping[str, str]) -> dict[str, str]:
+    return {"prices": json.dumps(prices), "gpu_price_names": json.dumps(dict(gpu_price_names))}
 
 
 def _terms(plan: Plan) -> str:

@@ -194,7 +194,8 @@ async def set_prices(
         await context.record(transaction, actor=asked_by, action="prices.set", target="prices/past", details=details)
     elif after != before:
         gpu_names = await capacity_gpus.list_model_names_in_use(transaction)
-        await catalog.put_prices(transaction, _changed_list(former_list, asked, gpu_names=gpu_names))
+        new_list = _changed_list(former_list, asked, gpu_names=gpu_names)
+        await catalog.put_prices(transaction, new_list.prices, gpu_price_names=new_list.gpu_price_names)
     changed = differences(
         {key: format_amount(price) for key, price in before.items()} | {"currency": former_currency},
         {key: format_amount(price) for key, price in after.items()} | {"currency": currency},
