@@ -57,8 +57,9 @@ def test_the_staff_connects_instances_and_a_script_moves_an_address(stack, page)
     expect(db).to_contain_text("192.0.2.10:20000 to tcp/22")
     button(page, "Add a floating IP…").click()
     dialog.get_by_role("combobox", name="Must work on the host of").select_option(label="web")
-    expect(dialog).to_contain_text("--for-instance")
-    submit(page, "Add", {"Name": "shop-ip"})
+    with page.expect_request(lambda request: request.method == "POST" and request.url.endswith("/addresses")) as sent:
+        submit(page, "Add", {"Name": "shop-ip"})
+    assert sent.value.post_data_json["for_instance"]
     button(page, "Assign…").click()
     dialog.get_by_role("combobox").select_option(label="web")
     submit(page, "Assign")
