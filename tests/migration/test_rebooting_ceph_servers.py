@@ -6,12 +6,13 @@ import pytest
 
 from bettercompute.daemon.inventory import network
 from bettercompute.daemon.inventory.host import InterfaceAddress
-from bettercompute.store import drains, pool_health
+from bettercompute.store import drains
 from tests.instances import played_pool
 from tests.instances.made_up_hosts import add_node
 from tests.instances.migrating_hosts import hosts  # noqa: F401 - a fixture
 from tests.instances.patching import Patching
 from tests.instances.shop import api_context, context, folder, shop, store  # noqa: F401 - fixtures
+from tests.migration.played_reboots import report
 from tests.unit.daemon.inventory.recorded import host_at
 
 # ruff: noqa: F811 - fixtures
@@ -23,19 +24,6 @@ async def patching(shop, hosts):
     await played_pool.add(shop, ["h1", "h2"])
     await report(shop)
     return Patching(shop, hosts)
-
-
-async def report(shop, degradation="", *, age_s=0, servers=("192.0.2.1", "192.0.2.2"), osds=(0, 0)):
-    async with shop.database.transaction() as transaction:
-        await pool_health.put(
-            transaction,
-            played_pool.POOL,
-            server_addresses=servers,
-            degradation=degradation,
-            asked_at_ms=shop.now_ms - 1000 * age_s,
-            up_osd_addresses=["192.0.2.1"] * osds[0] + ["192.0.2.2"] * osds[1],
-        )
-    await shop.database.query("UPDATE pools SET problem = '', due_at = compute_now() + interval '5 minutes'")
 
 
 async def test_a_host_waits_if_ceph_has_degraded_during_its_drain(shop, patching):

@@ -11,8 +11,7 @@ from tests.instances.made_up_hosts import add_node
 from tests.instances.migrating_hosts import hosts  # noqa: F401 - a fixture
 from tests.instances.patching import Patching
 from tests.instances.shop import api_context, context, folder, shop, store  # noqa: F401 - fixtures
-from tests.migration.test_rebooting_ceph_servers import report
-from tests.migration.test_watch_of_patched_hosts import has_run, reboot
+from tests.migration.played_reboots import has_run, reboot, report
 
 # ruff: noqa: F811 - fixtures
 

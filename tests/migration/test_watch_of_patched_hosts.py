@@ -8,6 +8,7 @@ from bettercompute.store import conditions
 from tests.instances.migrating_hosts import hosts  # noqa: F401 - a fixture
 from tests.instances.patching import Patching
 from tests.instances.shop import api_context, context, folder, shop, store  # noqa: F401 - fixtures
+from tests.migration.played_reboots import has_run, reboot
 
 # ruff: noqa: F811 - fixtures
 
@@ -32,13 +33,6 @@ async def patch_h1_and_move_the_guest_back(patching):
     await patching.shop.work()
 
 
-async def reboot(shop, node_id, boot_id):
-    await shop.database.query("UPDATE node_sessions SET last_seen = compute_now() WHERE node_id = $1", node_id)
-    await shop.database.query(
-        "UPDATE node_sessions SET boot_id = $2, session_epoch = session_epoch + 1 WHERE node_id = $1", node_id, boot_id
-    )
-
-
 async def disconnect(shop, node_id):
     await shop.database.query(
         "UPDATE nodes SET state = 'disconnected', state_changed_at = compute_now() WHERE node_id = $1", node_id
@@ -51,18 +45,6 @@ async def break_driver(shop, node_id):
         node_id=node_id, type="DriverUnhealthy", source="daemon", status="true", reason="", message=""
     )
     await conditions.set_all(shop.database, [fault])
-
-
-async def has_run(shop, node_id, kind, *, minutes_ago):
-    """Record another command that ran in the first boot of h1."""
-    await shop.database.query(
-        "INSERT INTO commands (id, node_id, kind, lane, seq, body, created_by, not_after, timeout_ms, state,"
-        " sent_boot_id, finished_at)"
-        " VALUES ('other', $1, $2, 1, 1000, '', 'anna', compute_now(), 1, 5, 'h1', compute_now() - ms($3))",
-        node_id,
-        kind,
-        minutes_ago * 60_000,
-    )
 
 
 @pytest.mark.parametrize("reason", ["unstable", "lost"])
