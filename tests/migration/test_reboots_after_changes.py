@@ -248,3 +248,49 @@ async def test_a_drain_waits_for_a_scheduled_reboot_beyond_the_watch_time(shop, 
     await patching.work()
     await patching.end_check()
     assert (await patching.node(), await patching.scripts()) == ("succeeded : ", ["h2"])
+
+
+@pytest.mark.parametrize(("has_rebooted", "scripts"), [(True, []), (False, ["h2"])])
+async def test_a_script_that_its_reboot_interrupts_makes_the_next_server_wait_for_ceph(
+    shop, patching, has_rebooted, scripts
+):
+    await add_ceph(shop, "192.0.2.1", "192.0.2.2")
+    await patching.begin_script(drain=False)
+    await shop.database.query("UPDATE commands SET sent_boot_id = node_id")
+    if has_rebooted:
+        await reboot(shop, "h1", "second")
+    await patching.end_script("h1", 6, "interrupted")
+    await shop.ask("POST", f"{patching.path}/resume", {})
+    await shop.turn_to(shop.now_ms + 600_000)
+    await report(shop, "osd.7 is down")
+    await patching.work()
+    assert await patching.scripts() == scripts
+    await report(shop)
+    await patching.work()
+    assert await patching.scripts() == ["h2"]
+
+
+@pytest.mark.parametrize("reboots", [True, False])
+async def test_a_node_that_cannot_be_checked_is_awaited_beyond_its_reboots_due_time(shop, patching, reboots):
+    await add_node(shop.database, "agent", role="storage")
+    await shop.database.query("UPDATE node_sessions SET boot_id = node_id WHERE node_id = 'agent'")
+    await patching.begin_script(["agent"])
+    await end_script(patching, "agent", reboot_in_s=599)
+    await patching.work(after_s=660)
+    assert await patching.state() == "running"
+    if reboots:
+        await reboot(shop, "agent", "second")
+    await patching.work(after_s=1 if reboots else 180)
+    assert await patching.state() == "succeeded"
+
+
+async def test_a_retry_waits_for_the_last_nodes_reboot(shop, patching):
+    await patching.begin_script(["h1", "h2"], drain=False, max_failures="1")
+    await end_script(patching, "h1", exit_code=1)
+    await end_script(patching, "h2", reboot_in_s=600)
+    await shop.ask("POST", f"{patching.path}/resume", {"retry_failed": True})
+    await patching.work(after_s=301)
+    assert await patching.scripts() == []
+    await reboot(shop, "h2", "second")
+    await patching.work()
+    assert await patching.scripts() == ["h1"]

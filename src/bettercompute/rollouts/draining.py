@@ -10,7 +10,7 @@ the capacity that is out of service.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final, TypeAlias
 
@@ -175,6 +175,16 @@ def reboot_wait_ms(kind: str, *, watch_ms: int) -> int:
     return watch_ms if _runs_program(kind) else 0
 
 
+def scheduled_reboot_wait_ms(*, due_in_ms: int) -> int:
+    """Return how long to wait for a scheduled reboot. A node is still connected at the time for which that is due."""
+    return due_in_ms + _UNSEEN_REBOOT_MS
+
+
+def back_from_reboot_ms(*, due_ms: int) -> int:
+    """Return by when a node must be usable again after a reboot that is due at this time."""
+    return due_ms + _RETURN_MS
+
+
 def may_reboot_after_failure(kind: str, *, watch_ms: int, reason: str) -> bool:
     """Return whether a command that has failed for this reason may have scheduled a reboot before it ended."""
     never_began = reason in {"not-taken", "expired"} or reason.startswith("rejected-")
@@ -189,6 +199,13 @@ def out_of_service_ms(kind: str, *, timeout_ms: int, watch_ms: int) -> int:
 def may_still_reboot(kind: str, *, waited_ms: int) -> bool:
     """Return whether a node that cannot be asked may still begin a reboot that a command of this kind has scheduled."""
     return _runs_program(kind) and waited_ms < _UNSEEN_REBOOT_MS
+
+
+def fail_for_booking(ended: EndWorkflow, warning: str) -> EndWorkflow:
+    """Return the end of a turn whose script has scheduled a reboot that hits a booking. A failure keeps its reason."""
+    if ended.state is WorkflowState.FAILED:
+        return replace(ended, message=f"{ended.message}; {warning}")
+    return EndWorkflow(WorkflowState.FAILED, "in-use", warning)
 
 
 def may_reboot_node(kind: str) -> bool:

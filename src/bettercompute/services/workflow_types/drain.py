@@ -21,6 +21,7 @@ from bettercompute.capacity.room import Host
 from bettercompute.rollouts import draining
 from bettercompute.rollouts.draining import Facts, Phase
 from bettercompute.rollouts.pace import RolloutState
+from bettercompute.rollouts.waiting import describe_moment
 from bettercompute.rollouts.workflows import EndWorkflow, Requeue, Step, WorkflowState
 from bettercompute.services import occupancy
 from bettercompute.services.capacity import hosts
@@ -125,7 +126,7 @@ class Turn:
     async def after_command(self, transaction: Transaction, step: Step) -> bool:
         """Carry out the step that was decided from the state of the node's command."""
         if isinstance(step, EndWorkflow):
-            await script_reboots.record(transaction, self.rollout, [self.node])
+            step = await self._record_reboot(transaction, step)
         if isinstance(step, Requeue):
             # Requeue the node and start it again at once: it keeps its concurrency slot, as its host is still disabled.
             if await rollouts.put_back(transaction, self.rollout, [self.node]):
@@ -141,6 +142,13 @@ class Turn:
         elif isinstance(step, EndWorkflow):
             return await self._end(transaction, step)
         return False
+
+    async def _record_reboot(self, transaction: Transaction, step: EndWorkflow) -> EndWorkflow:
+        """Store when the finished script reboots the node. Return the step, or a failure if that hits a booking."""
+        for node in await script_reboots.record(transaction, self.rollout, [self.node]):
+            if warning := await self._warn_of_bookings(transaction, due_ms=node.data["reboot_due_ms"]):
+                return draining.fail_for_booking(step, warning)
+        return step
 
     async def take_step(
         self,
@@ -261,7 +269,7 @@ class Turn:
             unfit=_why_unfit(host) if self.node.data.get("was_fit") else "",
             reboot_wait_ms=max(
                 draining.reboot_wait_ms(rollout.kind, watch_ms=rollout.watch_ms),
-                self.node.data.get("reboot_due_ms", 0) - since_ms,
+                draining.scheduled_reboot_wait_ms(due_in_ms=self.node.data.get("reboot_due_ms", 0) - since_ms),
             ),
         )
         if self.phase is Phase.RETURNING or why_held or not facts.is_present:
@@ -327,6 +335,28 @@ class Turn:
         due = [allocation for allocation in booked if allocation.starts_at_ms < rollout.now_ms + busy_ms]
         return "it has a booking" if due else ""
 
+    async def _warn_of_bookings(self, transaction: Transaction, *, due_ms: int) -> str:
+        """Return a warning if a booking begins before the host is back from the reboot that its script has scheduled.
+
+        Only a command could cancel that reboot, so the operator must act. One look is enough, because the host gets no
+        booking until its turn ends.
+        """
+        node_id = self.node.subject
+        if not any(host.bookings for host in await capacity.hosts(transaction, node_ids=[node_id])):
+            return ""
+        booked = (await bookings.of_node(transaction, node_id, all_ahead=True)).allocations
+        back_ms = draining.back_from_reboot_ms(due_ms=due_ms)
+        due = sorted((one.starts_at_ms, one.booking_id) for one in booked if one.starts_at_ms < back_ms)
+        if not due or await stored_drains.has_rebooted_since(transaction, command_id=self.node.command_id):
+            return ""
+        (_, booking_id), *later = due
+        others = f", as do {len(later)} more" if later else ""
+        return (
+            f"its script has scheduled a reboot for {describe_moment(due_ms)}, and the booking {booking_id} begins "
+            f"before the host is back{others}: run `shutdown -c` on the host, or "
+            f"`better-compute bookings repair {booking_id} --replace {node_id}`"
+        )
+
     async def _keep_draining(self, transaction: Transaction) -> dict[str, Any]:
         """Begin a drain, unless the host has one. Return the data to store, which identifies the new drain."""
         rollout, node_id = self.rollout, self.node.subject
@@ -379,7 +409,8 @@ class Turn:
             rollout.kind, watch_ms=rollout.watch_ms, reason=step.reason
         )
         if may_reboot:
-            message += f"; a reboot by the script is awaited for {format_duration(rollout.watch_ms)} (--watch)"
+            watch = format_duration(rollout.watch_ms)
+            message += f"; a reboot by the script is awaited for {watch} (--watch), from its due time if it has one"
         if self._is_untouched or step.state is WorkflowState.SUCCEEDED:
             await hosts.enable_after_rollout(
                 context, transaction, node.subject, rollout_id=rollout.rollout_id, asked_by=rollout.leader

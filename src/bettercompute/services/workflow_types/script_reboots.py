@@ -7,15 +7,18 @@ the node then stays `running` until it is back, as it does for `node.reboot`.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final
 
 from bettercompute.protocol import messages
 from bettercompute.protocol.frames import ProtocolError
 from bettercompute.protocol.kinds import KINDS, decode_result
+from bettercompute.rollouts.pace import RolloutState
 from bettercompute.rollouts.waiting import describe_moment
 from bettercompute.rollouts.workflows import WorkflowState, WorkflowType
 from bettercompute.services.storage import reboots
-from bettercompute.store import rollout_watch, rollouts
+from bettercompute.session.resume import INTERRUPTED
+from bettercompute.store import drains, rollout_watch, rollouts
 from bettercompute.store.database import Transaction
 from bettercompute.store.rollouts import EndedNode, RunningNode, StoredRollout
 
@@ -27,7 +30,7 @@ _SOON_MS: Final = 3_600_000
 
 
 async def record(transaction: Transaction, rollout: StoredRollout, nodes: Sequence[RunningNode]) -> list[RunningNode]:
-    """Store when the finished scripts of these nodes reboot them. Return the nodes whose script does."""
+    """Store when the finished scripts of these nodes reboot them. Return those nodes, with the new data."""
     kind = KINDS.get(rollout.kind)
     if not nodes or not rollout.watch_ms or kind is None or kind.result is not messages.ScriptResult:
         return []
@@ -37,9 +40,11 @@ async def record(transaction: Transaction, rollout: StoredRollout, nodes: Sequen
         for workflow_id, result in results.items()
         if (delay_ms := _reboot_delay_ms(rollout.kind, result)) is not None and _is_awaited(rollout, delay_ms)
     }
+    due_ms |= dict.fromkeys(await _interrupted_by_reboot(transaction, nodes), rollout.now_ms)
     notes = {key: f"its script has scheduled a reboot for {describe_moment(at_ms)}" for key, at_ms in due_ms.items()}
     await rollout_watch.schedule_reboots(transaction, rollout, due_ms=due_ms, notes=notes)
-    return [node for node in nodes if node.workflow_id in due_ms]
+    rebooting = [node for node in nodes if node.workflow_id in due_ms]
+    return [replace(node, data={**node.data, "reboot_due_ms": due_ms[node.workflow_id]}) for node in rebooting]
 
 
 async def protect_ceph(transaction: Transaction, rollout: StoredRollout, rebooting: Sequence[RunningNode]) -> bool:
@@ -60,14 +65,36 @@ async def end_waits(transaction: Transaction, rollout: StoredRollout) -> None:
     """End the turns that need wait no longer for their reboot. The watch fails a node that is offline by then."""
     if rollout.reboots_since_ms is None:
         return
-    progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
-    has_rebooted = await rollout_watch.finished_waits(transaction, rollout, are_slots_needed=progress.waiting > 0)
+    are_slots_needed = await _must_keep_slots(transaction, rollout)
+    has_rebooted = await rollout_watch.finished_waits(transaction, rollout, are_slots_needed=are_slots_needed)
     ended = [EndedNode(workflow_id=workflow_id, state=WorkflowState.SUCCEEDED) for workflow_id in has_rebooted]
     await rollouts.end_workflows(transaction, rollout, ended)
     pending_ids = [workflow_id for workflow_id, is_back in has_rebooted.items() if not is_back]
     await rollout_watch.allow_for_reboots(transaction, rollout, pending_ids)  # other rollouts must still spare Ceph
     if ended:
         await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
+
+
+async def _must_keep_slots(transaction: Transaction, rollout: StoredRollout) -> bool:
+    """Return whether anything depends on the turns that await a reboot. If not, the rollout ends before the reboots.
+
+    A failed node may be retried, and then needs a slot. A host that was chosen for being empty gets customers as soon
+    as its turn ends.
+    """
+    if rollout.state == RolloutState.CANCELLED:
+        return False
+    progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
+    return bool(progress.waiting or progress.ever_failed or rollout.skip_occupied)
+
+
+async def _interrupted_by_reboot(transaction: Transaction, nodes: Sequence[RunningNode]) -> list[str]:
+    """Return the workflows whose node rebooted while the script ran, so that no result could report the reboot."""
+    return [
+        node.workflow_id
+        for node in nodes
+        if node.command_reason == INTERRUPTED
+        and await drains.has_rebooted_since(transaction, command_id=node.command_id)
+    ]
 
 
 def _is_awaited(rollout: StoredRollout, delay_ms: int) -> bool:
