@@ -50,6 +50,21 @@ def test_a_killed_daemon_leaves_an_interrupted_script_and_no_process(node: Node)
     assert not processes(mark)
 
 
+def test_a_script_that_ends_as_the_daemon_stops_keeps_its_result(node: Node) -> None:
+    mark = uuid.uuid4().hex
+    ending = node.script("bash", "-c", f"(exec -a {mark}-$((1 + 1)) sleep 600) & wait; sleep 0.1; echo done")
+    lasting = node.script(*sleeping(f"{mark}-long"))
+    [job] = until(lambda: processes(f"{mark}-2"), what="the job that holds the script")
+    until(lambda: len(processes(f"{mark}-long")) == 2, what="the other script and its job")
+    node.process.terminate()
+    psutil.Process(job).kill()
+    node.process.wait(READY_S)
+    assert not processes(mark)
+    node.start()
+    assert base64.b64decode(node.ended(ending)["result"]["stdout"]["data"]) == b"done\n"
+    assert node.ended(lasting)["reason"] == "interrupted"
+
+
 def test_a_script_ends_at_its_timeout_if_no_daemon_starts_again(node: Node) -> None:
     mark = uuid.uuid4().hex
 

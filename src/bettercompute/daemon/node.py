@@ -15,6 +15,7 @@ plane sends, and a *unit* applies one `host.NAME` section of it. *Hello* is the 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
 from collections.abc import Callable, Mapping, Sequence
@@ -121,6 +122,9 @@ SERVING_CA_DOCUMENT = "serving-ca"
 
 # The capabilities for GPUs. Only Hello announces them, so a change needs a new session.
 _DEVICE_CAPABILITIES = frozenset({BINDING_KUBERNETES, CDI, DEVICES_INSTANCES, DEVICES_LIMITS})
+# How long a stopping daemon waits for running scripts, and then for the journal to store their results. It
+# exceeds `programs.LINGER_S`. Both waits and the end of the programs must fit into the unit's `TimeoutStopSec`.
+_SCRIPT_END_WAIT_S = 5.0
 
 
 @dataclass(slots=True)
@@ -319,6 +323,7 @@ class NodeRuntime:
         self._journal.stop_waiting()  # a write that waits for disk space would delay the shutdown
         try:
             if self._tasks:  # `start` has finished
+                await self._save_results_of_ending_scripts()
                 await asyncio.gather(self.executor.close(), self.tunnels.close())
                 for task in self._tasks:
                     task.cancel()
@@ -329,6 +334,16 @@ class NodeRuntime:
                 await self._stream.close()
         finally:
             await self._status_server.close()
+
+    async def _save_results_of_ending_scripts(self) -> None:
+        """Give running scripts a moment to end, because one that ends with `reboot` is why the daemon stops."""
+        if self.executor.runs_script:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_SCRIPT_END_WAIT_S):
+                    await self.executor.wait_for_scripts()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_SCRIPT_END_WAIT_S):
+                    await self.driver.flush()
 
     def dial_now(self) -> None:
         """End the wait for the next dial, because an operator asked or the configuration changed."""

@@ -61,6 +61,20 @@ class Executor:
         log.info("the control plane cancelled a command", command_id=command_id, kind=execution.kind, reason=reason)
         execution.cancelled.set()
 
+    @property
+    def runs_script(self) -> bool:
+        """Whether an operator's program or script is among the running commands."""
+        return bool(self._script_tasks())
+
+    async def wait_for_scripts(self) -> None:
+        """Return when the running scripts have reported their ends. A cancelled wait leaves them running."""
+        if tasks := self._script_tasks():
+            await asyncio.wait(tasks)
+
+    def _script_tasks(self) -> list[asyncio.Task[None]]:
+        scripts = [one for one in self._running.values() if one.command_kind.result is messages.ScriptResult]
+        return [script.task for script in scripts if script.task is not None]
+
     async def close(self) -> None:
         """End all running commands with their processes, and report nothing."""
         self._closing = True

@@ -103,7 +103,7 @@ class Driver:
         self._world = world
         self._journal = journal
         self._effects: SessionEffects
-        self._inputs: asyncio.Queue[DaemonInput | _NewEvent] = asyncio.Queue()
+        self._inputs: asyncio.Queue[DaemonInput | _NewEvent | asyncio.Event] = asyncio.Queue()
         self._priority_inputs: deque[DaemonInput] = deque()
         self._queue_has_room = asyncio.Event()
         self._event_seq = state.last_event_seq
@@ -122,6 +122,12 @@ class Driver:
             self._queue_has_room.clear()
             await self._queue_has_room.wait()
         self.submit(item)
+
+    async def flush(self) -> None:
+        """Return when the inputs that are queued now have been handled, and their journal writes are durable."""
+        reached = asyncio.Event()
+        self._inputs.put_nowait(reached)
+        await reached.wait()
 
     def is_busy(self) -> bool:
         """Return whether so many inputs are queued that progress reports should wait."""
@@ -151,6 +157,9 @@ class Driver:
         await self._run_all(first)
         while True:
             item = await self._next()
+            if isinstance(item, asyncio.Event):  # from `flush`
+                item.set()
+                continue
             if isinstance(item, _NewEvent):
                 await self._journal_event(item)
                 continue
@@ -158,7 +167,7 @@ class Driver:
             if isinstance(item, JournalRoom) and not item.full and self.dropped_events > self._dropped_reported:
                 self.record_event(EVENTS_DROPPED, json.dumps({"dropped": self.dropped_events}))
 
-    async def _next(self) -> DaemonInput | _NewEvent:
+    async def _next(self) -> DaemonInput | _NewEvent | asyncio.Event:
         if self._priority_inputs:
             return self._priority_inputs.popleft()
         now_ms = self._world.clock.monotonic_ms()
