@@ -244,7 +244,7 @@ def has_caught_up(rollout: dict[str, Any]) -> bool:
     """Return whether a rollout that follows a selector has processed each of its connected nodes.
 
     `away` counts the waiting nodes that are offline. `waits_for` says why no node is starting: it is empty if one can
-    start, and `changed-nodes` while nodes that disconnected after their change have yet to return.
+    start, and `changed-nodes` while changed nodes or their VMs have yet to return.
     """
     nodes = rollout["nodes"]
     return (

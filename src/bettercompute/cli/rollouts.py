@@ -437,7 +437,7 @@ def _describe_next(client: ApiClient, rollout: dict[str, Any]) -> str:
         case "failover":
             when = f"when the failover has finished ({rollout['message']})"
         case "changed-nodes":
-            when = "when the nodes that disconnected after their change are back, or have failed"
+            when = "when the changed nodes and their VMs are back, or have failed"
         case "not-before" | "pause":
             when = moment
         case "window":

@@ -1,7 +1,8 @@
 """Watch a rollout's nodes after their change: fail the harmed ones, and count those that still occupy a slot.
 
-A *slot* is one unit of the rollout's concurrency limit. A changed node keeps its slot while it is offline, or *resting*
-in the configured pause after its change. A node also rests while its failed script may still reboot it.
+A *slot* is one unit of the rollout's concurrency limit. A changed node keeps its slot while it is offline, *recovering*
+because its VMs are not back, or *resting* in the configured pause after its change. A node also rests while its failed
+script may still reboot it.
 *Canaries* are the nodes that are changed first. During the *soak* that follows, they must stay connected and develop
 no new faults.
 
@@ -10,7 +11,7 @@ The watch goes on while a rollout is paused or halted, so that no harm is missed
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import TypeAlias
 
@@ -21,6 +22,7 @@ from bettercompute.rollouts.workflows import EndWorkflow, WorkflowState, Workflo
 from bettercompute.store import failing_vms as stored_failing_vms
 from bettercompute.store import rollout_watch, rollouts
 from bettercompute.store.database import Transaction
+from bettercompute.store.failing_vms import ChangedHost
 from bettercompute.store.rollouts import EndedNode, ReadyNode, StoredRollout
 from bettercompute.text.quantities import format_duration
 
@@ -48,6 +50,17 @@ async def fail_crashed_hosts(transaction: Transaction, rollout: StoredRollout, *
     A drained host is watched until the rollout ends: it is empty during its turn and its soak, so a kernel or a QEMU
     that crashes under VMs shows only later.
     """
+    has_rebooted = await _fail_rebooted_nodes(transaction, rollout, after_harm=after_harm)
+    hosts = await stored_failing_vms.on_changed_hosts(transaction, rollout)
+    unhealthy = _unhealthy_hosts(rollout, hosts)
+    await _record_harm(transaction, rollout, unhealthy, after_harm=after_harm)
+    return has_rebooted or bool(unhealthy)
+
+
+async def _fail_rebooted_nodes(
+    transaction: Transaction, rollout: StoredRollout, *, after_harm: AfterHarm | None
+) -> bool:
+    """Fail the changed nodes that have rebooted without a command. Return whether there are any."""
     rebooted = await rollout_watch.rebooted(transaction, rollout)
     # An `excused` reboot is not the change's fault. Store that boot, so that only a later one counts.
     await rollout_watch.remember_boots(transaction, [node.workflow_id for node in rebooted if node.excused])
@@ -62,8 +75,7 @@ async def fail_crashed_hosts(transaction: Transaction, rollout: StoredRollout, *
         if not node.excused
     }
     await _record_downtime(transaction, rollout, failed, after_harm=after_harm)
-    has_failing_vms = await _fail_hosts_of_failing_vms(transaction, rollout, after_harm=after_harm)
-    return bool(failed) or has_failing_vms
+    return bool(failed)
 
 
 async def watched_progress(
@@ -77,7 +89,10 @@ async def watched_progress(
     A changed node fails if it crashes or stays offline, if its VMs fail, or if it is a canary and fails its soak.
     """
     if rollout.type != WorkflowType.DRAIN:  # drained hosts were looked at before their turns took a step
-        await fail_crashed_hosts(transaction, rollout, after_harm=after_harm)
+        await _fail_rebooted_nodes(transaction, rollout, after_harm=after_harm)
+    hosts = await stored_failing_vms.on_changed_hosts(transaction, rollout)
+    unhealthy = _unhealthy_hosts(rollout, hosts)
+    await _record_harm(transaction, rollout, unhealthy, after_harm=after_harm)
     progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
     # `watch_ms` is the time after its change in which a node's disconnect counts against the rollout.
     return_ms = return_within_ms(rollout.watch_ms)
@@ -114,9 +129,17 @@ async def watched_progress(
     if lost or failed or updated_memories:
         progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
     awaited = await rollout_watch.awaiting_reboot(transaction, rollout, except_ids=offline_ids)
-    resting, pause_ends_ms = await rollout_watch.resting(transaction, rollout, except_ids=[*offline_ids, *awaited])
+    recovering_ids = _recovering_ids(hosts, failed_node_ids={*unhealthy, *lost, *failed}).difference(offline_ids)
+    counted_ids = [*offline_ids, *awaited, *recovering_ids]
+    resting, pause_ends_ms = await rollout_watch.resting(transaction, rollout, except_ids=counted_ids)
     first_end_ms = min(filter(None, [pause_ends_ms, *awaited.values()]), default=None)
-    return replace(progress, offline=len(offline_ids), resting=resting + len(awaited), pause_ends_ms=first_end_ms)
+    return replace(
+        progress,
+        offline=len(offline_ids),
+        recovering=len(recovering_ids),
+        resting=resting + len(awaited),
+        pause_ends_ms=first_end_ms,
+    )
 
 
 def _is_soaking(rollout: StoredRollout, progress: RolloutProgress, *, changed_for_ms: int) -> bool:
@@ -124,24 +147,30 @@ def _is_soaking(rollout: StoredRollout, progress: RolloutProgress, *, changed_fo
     return rollout.soak_ms > 0 and (not progress.past_canaries or changed_for_ms < rollout.soak_ms)
 
 
-async def _fail_hosts_of_failing_vms(
-    transaction: Transaction, rollout: StoredRollout, *, after_harm: AfterHarm | None
-) -> bool:
-    """Fail the changed hosts on which too many VMs have crashed or failed. Return whether there are any."""
+def _unhealthy_hosts(rollout: StoredRollout, hosts: Sequence[ChangedHost]) -> dict[str, EndedNode]:
+    """Return by node id the failures of the changed hosts on which too many VMs have crashed or failed."""
     # A host that has just booted may fail to start its VMs at first. A drained one has passed a check since.
     settle_ms = 0 if rollout.type == WorkflowType.DRAIN else min(soak.SETTLE_MS, rollout.soak_ms or soak.SETTLE_MS)
-    failed = {
+    return {
         host.node_id: EndedNode(
             workflow_id=host.workflow_id,
             state=WorkflowState.FAILED,
             reason="unhealthy",
             message=f"VMs have failed on it since its change: {failing_vms.describe(host.vms)}",
         )
-        for host in await stored_failing_vms.on_changed_hosts(transaction, rollout)
+        for host in hosts
         if host.changed_for_ms >= settle_ms and failing_vms.is_host_at_fault(host.vms, running=host.running)
     }
-    await _record_harm(transaction, rollout, failed, after_harm=after_harm)
-    return bool(failed)
+
+
+def _recovering_ids(hosts: Sequence[ChangedHost], *, failed_node_ids: Collection[str]) -> set[str]:
+    """Return the workflow ids of the changed hosts that have not failed, but will unless their VMs come back."""
+    return {
+        host.workflow_id
+        for host in hosts
+        if host.node_id not in failed_node_ids
+        and failing_vms.is_host_in_doubt(host.vms, awaited=host.awaited, running=host.running)
+    }
 
 
 async def _record_downtime(

@@ -19,7 +19,7 @@ RECENT_MS: Final = 3_600_000
 ARRIVAL_MS: Final = 10 * 60_000
 """A VM that crashes or fails this soon after its migration counts against the drain."""
 HUNG_MS: Final = 10 * 60_000
-"""A VM that is still `starting` this long after its host's reboot or its migration counts as stranded."""
+"""A VM that is still `starting` or unreported this long after its host's reboot or its migration counts as stranded."""
 HISTORY_MS: Final = 24 * 3_600_000
 """A VM does not count if it had crashed within this time before the change or the migration."""
 
@@ -38,7 +38,7 @@ class FailingVm:
     owner: str
     """Empty: it belongs to no customer."""
     reason: str
-    """Why it is `failed`, `starting` if it hangs there, or `crashed` if it is in another state by now."""
+    """Why it is `failed`, `starting` or `unreported` if it hangs, or `crashed` if it is in another state by now."""
     is_down: bool
     """It has an outage that has not ended."""
 
@@ -52,6 +52,15 @@ def is_host_at_fault(vms: Sequence[FailingVm], *, running: int) -> bool:
     """Return whether the failing VMs of a host, on which `running` VMs run now, are enough to blame that host."""
     starts_no_vm = not running and any(map(_is_stranded, _relevant(vms)))
     return starts_no_vm or count_failures(vms) >= _FAILURES_MIN + running // _RUNNING_VMS_PER_FAILURE
+
+
+def is_host_in_doubt(vms: Sequence[FailingVm], *, awaited: Sequence[FailingVm], running: int) -> bool:
+    """Return whether a host will be at fault unless its `awaited` VMs come back.
+
+    Nothing waits for VMs that are too few to fail their host, because their fate would change no decision.
+    """
+    by_id = {vm.instance_id: vm for vm in (*vms, *awaited)}
+    return is_host_at_fault(list(by_id.values()), running=running)
 
 
 def describe(vms: Sequence[FailingVm]) -> str:

@@ -52,7 +52,7 @@ class WaitsFor(StrEnum):
     PAUSE = "pause"
     """The configured pause after a node's turn, or the wait for a failed script's reboot, has not elapsed."""
     CHANGED_NODES = "changed-nodes"
-    """Nodes that disconnected after their change keep their slots."""
+    """Nodes that disconnected after their change, or whose VMs are not back, keep their slots."""
     DISPATCH = "dispatch-paused"
     """An operator has paused dispatch."""
     RECOVERY = "recovery"
@@ -119,6 +119,8 @@ class RolloutProgress:
     """Approvers have yet to sign the rollout."""
     offline: int = 0
     """Nodes that disconnected soon after their change. Each keeps its slot until it is back or has failed."""
+    recovering: int = 0
+    """Changed hosts whose VMs are not back. Each keeps its slot until they run or the host has failed."""
     resting: int = 0
     """Nodes that have finished, and keep their slot for the configured pause, or for a failed script's reboot."""
     pause_ends_ms: int | None = None
@@ -130,7 +132,7 @@ class RolloutProgress:
     @property
     def places_taken(self) -> int:
         """Return how many nodes count against `at_once`."""
-        return self.running + self.offline + self.resting
+        return self.running + self.offline + self.recovering + self.resting
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,7 +183,7 @@ def decide(pace: Pace, progress: RolloutProgress, *, now_ms: int) -> Decision:
     """Return the next step of a running rollout."""
     is_idle = not progress.waiting and not progress.running
     if is_idle and not pace.follows:
-        if progress.offline:
+        if progress.offline or progress.recovering:
             return WaitToStart(WaitsFor.CHANGED_NODES)
         return FinishRollout(RolloutState.FAILED if progress.ever_failed else RolloutState.SUCCEEDED)
     if progress.canaries_failed:
@@ -223,7 +225,7 @@ def return_within_ms(watch_ms: int) -> int:
 
 def _decide_idle_follower(pace: Pace, progress: RolloutProgress, *, now_ms: int) -> Decision:
     """Return the next step of a follower that has no waiting or running node. Its canaries may still be soaking."""
-    if progress.offline:
+    if progress.offline or progress.recovering:
         return WaitToStart(WaitsFor.CHANGED_NODES)
     if pace.canaries and (progress.canaries_good or progress.canaries_forgiven):
         return _decide_canary_phase(pace, progress, free_slots=pace.at_once, now_ms=now_ms) or EndCanaries()
@@ -231,7 +233,7 @@ def _decide_idle_follower(pace: Pace, progress: RolloutProgress, *, now_ms: int)
 
 
 def _wait_for_slot(progress: RolloutProgress) -> WaitToStart:
-    """Say which nodes keep the slots: pausing ones, running ones, or those that went offline after their change."""
+    """Say which nodes keep the slots: pausing ones, running ones, or those that are not back from their change."""
     if progress.resting:
         return WaitToStart(WaitsFor.PAUSE, progress.pause_ends_ms)
     return WaitToStart(WaitsFor.ROOM if progress.running else WaitsFor.CHANGED_NODES)
@@ -255,6 +257,8 @@ def _decide_canary_phase(pace: Pace, progress: RolloutProgress, *, free_slots: i
         return WaitToStart(WaitsFor.SOAK, soak_ends_ms)
     if progress.past_canaries:
         return None
+    if progress.recovering:
+        return WaitToStart(WaitsFor.CHANGED_NODES)
     if not progress.canaries_lost:
         # The canaries' pause must end first, even if other slots are free.
         return _wait_for_slot(progress) if progress.resting else None

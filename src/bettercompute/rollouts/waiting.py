@@ -28,7 +28,7 @@ class NodeWaitsFor(StrEnum):
     PAUSE = "pause"
     """The configured delay after a node's turn has not elapsed. `PAUSED`, by contrast, is a state of the rollout."""
     CHANGED_NODES = "changed-nodes"
-    """Nodes that disconnected after their change still count against `at_once`."""
+    """Nodes that disconnected after their change, or whose VMs are not back, still count against `at_once`."""
     AWAY = "away"
     """The node is disconnected."""
     LOCKED = "locked"
@@ -141,7 +141,7 @@ def _sentence(reason: NodeWaitsFor, rollout: RolloutSnapshot, node: NodeSnapshot
         case NodeWaitsFor.ROOM:
             return f"at most {rollout.at_once} at once"
         case NodeWaitsFor.CHANGED_NODES:
-            return "nodes that disconnected after their change must come back first"
+            return "the changed nodes and their VMs must come back first"
         case NodeWaitsFor.LOCKED:
             return "its turn comes when it is unlocked"
         case NodeWaitsFor.UPGRADE_ONLY:

@@ -13,7 +13,7 @@ __all__: list[str] = []
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChangedHost:
-    """A host that a rollout has changed, with its failing VMs."""
+    """A host that a rollout has changed, with its failing and its awaited VMs."""
 
     workflow_id: str
     node_id: str
@@ -21,10 +21,12 @@ class ChangedHost:
     running: int
     """How many VMs run on it now."""
     vms: list[FailingVm] = field(default_factory=list)
+    awaited: list[FailingVm] = field(default_factory=list)
+    """The VMs that still have time to come back from a reboot or a migration, as they will count if they do not."""
 
 
 async def on_changed_hosts(queries: Queries, rollout: StoredRollout) -> list[ChangedHost]:
-    """Return the hosts that a rollout watches, and on which VMs have crashed or failed since their change."""
+    """Return the hosts that a rollout watches, and whose VMs have crashed or failed, or are not back yet."""
     if not rollout.watch_ms and not rollout.soak_ms:
         return []
     rows = await queries.fetch(
@@ -45,7 +47,8 @@ async def on_changed_hosts(queries: Queries, rollout: StoredRollout) -> list[Cha
             changed_for_ms=rollout.now_ms - row["ended_at_ms"],
             running=row["running"],
         )
-        hosts.setdefault(host.node_id, host).vms.append(_vm(row))
+        host = hosts.setdefault(host.node_id, host)
+        (host.awaited if row["is_awaited"] else host.vms).append(_vm(row))
     return list(hosts.values())
 
 

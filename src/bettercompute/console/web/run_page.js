@@ -191,7 +191,7 @@ function nextStep({ waits_for, waits_until, approvals_required, nodes, message }
   if (waits_for === "ceph") return `when Ceph can spare a server (${message})`;
   if (waits_for === "failover") return `when the failover has finished (${message})`;
   if (waits_for === "matches") return "when another node matches";
-  if (waits_for === "changed-nodes") return "when the nodes that disconnected after their change are back";
+  if (waits_for === "changed-nodes") return "when the changed nodes and their VMs are back";
   if (waits_for === "canaries") return "when the canaries have succeeded";
   if (nodes.running > 2) return `when one of ${counted(nodes.running, "running node")} has ended`;
   if (running.length) return `when ${running.slice(0, 2).join(" or ")} has ended`;

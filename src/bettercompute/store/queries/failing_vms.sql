@@ -2,42 +2,64 @@
 
 -- name: failing_vms.on_changed_hosts
 -- other: read at each step; begins at the few failing VMs, not at the many changed hosts. A drained host is watched
--- until the rollout ends, as in `rollout_watch.offline`. A VM hangs if it went down by no act of its customer, and has
--- been `starting` for long
-WITH failures AS MATERIALIZED (
-  SELECT instance_id, node_id, since, false AS hangs FROM outages WHERE until IS NULL AND cause = 'crashed'
+-- until the rollout ends, as in `rollout_watch.offline`. A VM is awaited if it went down by no act of its customer, and
+-- is `starting`, or `unreported` since its host's reboot. It hangs once that has lasted for long. A report covers all
+-- VMs of a host, so the search ends at the first that has run in this boot. A VM that went down during the watch counts
+-- even if the report comes up to `hung_ms` after the watch. A host that shuts down reports its VMs as `off`
+WITH unsettled AS MATERIALIZED (
+  SELECT i.instance_id, (SELECT a.node_id FROM allocations a WHERE a.allocation_id = i.allocation_id) AS node_id,
+         i.state, i.state_since, i.ran_in_boot,
+         (SELECT o.since FROM outages o WHERE o.instance_id = i.instance_id AND o.until IS NULL
+             AND o.cause IN ('host-reboot', 'cold-migration', 'migration-pause')) AS down_since
+    FROM instances i WHERE i.state IN ('starting', 'failed') AND i.state_since >= at_ms(:since_ms::bigint)),
+none_has_run AS MATERIALIZED (
+  SELECT s.node_id, s.boot_id, s.connected_at, s.seen_before_boot FROM node_sessions s
+   WHERE s.seen_before_boot >= compute_now() - ms(:recent_ms)
+     AND s.connected_at >= greatest(at_ms(:since_ms::bigint), compute_now() - 2 * ms(:hung_ms))
+     AND (SELECT true FROM allocations a
+           WHERE a.node_id = s.node_id AND a.booking_id IS NULL AND a.state <> 'ended'
+             AND (SELECT i.ran_in_boot = s.boot_id FROM instances i WHERE i.allocation_id = a.allocation_id)
+           LIMIT 1) IS NULL),
+failures AS MATERIALIZED (
+  SELECT instance_id, node_id, since, since AS down_since, NULL AS stuck_as FROM outages
+   WHERE until IS NULL AND cause = 'crashed'
    UNION ALL
-  SELECT instance_id, node_id, since, false FROM outages
+  SELECT instance_id, node_id, since, since, NULL FROM outages
    WHERE until >= greatest(at_ms(:since_ms::bigint), compute_now() - ms(:recent_ms)) AND cause = 'crashed'
    UNION ALL
-  SELECT i.instance_id, (SELECT a.node_id FROM allocations a WHERE a.allocation_id = i.allocation_id), i.state_since,
-         false
-    FROM instances i WHERE i.state = 'failed' AND i.ran_in_boot IS NOT NULL AND i.state_since >= at_ms(:since_ms::bigint)
+  SELECT instance_id, node_id, state_since, least(down_since, state_since), nullif(state, 'failed') FROM unsettled
+   WHERE CASE WHEN state = 'failed' THEN ran_in_boot IS NOT NULL ELSE down_since IS NOT NULL END
    UNION ALL
-  SELECT i.instance_id, (SELECT a.node_id FROM allocations a WHERE a.allocation_id = i.allocation_id), i.state_since,
-         true
-    FROM instances i
-   WHERE i.state = 'starting' AND i.state_since BETWEEN at_ms(:since_ms::bigint) AND compute_now() - ms(:hung_ms)
-     AND (SELECT o.cause FROM outages o WHERE o.instance_id = i.instance_id AND o.until IS NULL)
-         IN ('host-reboot', 'cold-migration', 'migration-pause')),
+  SELECT i.instance_id, s.node_id, s.connected_at, s.seen_before_boot, 'unreported'
+    FROM none_has_run s
+   CROSS JOIN LATERAL (
+     SELECT allocation_id FROM allocations WHERE node_id = s.node_id AND booking_id IS NULL AND state <> 'ended' OFFSET 0) a
+   CROSS JOIN LATERAL (SELECT * FROM instances WHERE allocation_id = a.allocation_id LIMIT 1) i
+   WHERE i.ran_in_boot NOT IN ('', s.boot_id)
+     AND (i.state = 'running' OR i.state = 'off' AND i.state_since >= s.seen_before_boot - ms(:hung_ms))),
 watched AS MATERIALIZED (
-  SELECT w.workflow_id, f.node_id, w.started_at, w.ended_at, f.instance_id, bool_or(f.hangs) AS hangs
+  SELECT w.workflow_id, f.node_id, w.started_at, w.ended_at, f.instance_id, max(f.stuck_as) AS stuck_as,
+         f.stuck_as IS NOT NULL AND f.since > compute_now() - ms(:hung_ms) AS is_awaited
     FROM failures f
    CROSS JOIN LATERAL (SELECT * FROM workflows WHERE rollout_id = :rollout_id AND subject = f.node_id LIMIT 1) w
    WHERE w.state = 'succeeded' AND NOT w.forgiven
      AND f.since >= greatest(w.started_at, at_ms((w.data ->> 'reopened_ms')::bigint))
      AND (w.type = 'drain' AND :watch_ms::bigint > 0
-          OR f.since <= greatest(w.ended_at, w.soak_restarted_at) + ms(:watch_ms)
-                        + CASE WHEN w.canary THEN ms(:soak_ms) ELSE ms(0) END)
-   GROUP BY w.workflow_id, f.node_id, w.started_at, w.ended_at, f.instance_id)
-SELECT w.workflow_id, w.node_id, to_ms(w.ended_at) AS ended_at_ms, i.instance_id, i.owner,
+          OR greatest(f.down_since, f.since - ms(:hung_ms))
+             <= greatest(w.ended_at, w.soak_restarted_at) + ms(:watch_ms)
+                + CASE WHEN w.canary THEN ms(:soak_ms) ELSE ms(0) END)
+   GROUP BY w.workflow_id, f.node_id, w.started_at, w.ended_at, f.instance_id, is_awaited)
+SELECT w.workflow_id, w.node_id, to_ms(w.ended_at) AS ended_at_ms, i.instance_id, i.owner, w.is_awaited,
        CASE WHEN i.state = 'failed' THEN i.reason
-            WHEN w.hangs THEN coalesce(nullif(i.reason, ''), 'starting') ELSE 'crashed' END AS reason,
-       (SELECT true FROM outages o WHERE o.instance_id = i.instance_id AND o.until IS NULL) IS NOT NULL AS is_down,
-       (SELECT count(*) FROM allocations a
-         WHERE a.node_id = w.node_id AND a.booking_id IS NULL AND a.state <> 'ended'
-           AND (SELECT r.state = 'running' AND r.part_of IS NULL FROM instances r WHERE r.allocation_id = a.allocation_id)
-       ) AS running
+            WHEN w.stuck_as = 'starting' THEN coalesce(nullif(i.reason, ''), 'starting')
+            ELSE coalesce(w.stuck_as, 'crashed') END AS reason,
+       w.stuck_as IS NOT NULL
+         OR (SELECT true FROM outages o WHERE o.instance_id = i.instance_id AND o.until IS NULL) IS NOT NULL AS is_down,
+       CASE WHEN w.node_id IN (SELECT node_id FROM none_has_run) THEN 0 ELSE (
+         SELECT count(*) FROM allocations a
+          WHERE a.node_id = w.node_id AND a.booking_id IS NULL AND a.state <> 'ended'
+            AND (SELECT r.state = 'running' AND r.part_of IS NULL FROM instances r WHERE r.allocation_id = a.allocation_id)
+       ) END AS running
   FROM watched w CROSS JOIN LATERAL (SELECT * FROM instances WHERE instance_id = w.instance_id LIMIT 1) i
  WHERE i.part_of IS NULL
    AND (SELECT true FROM outages o WHERE o.instance_id = i.instance_id AND o.cause = 'crashed' AND o.since < w.started_at

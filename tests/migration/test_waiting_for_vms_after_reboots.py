@@ -1,0 +1,117 @@
+"""A rollout takes no further host down while the VMs of a changed host are not back. The test plays the hosts."""
+
+import pytest
+
+from bettercompute.protocol import messages
+from bettercompute.store import instances
+from tests.instances.migrating_hosts import hosts, linked_room  # noqa: F401 - `hosts` is a fixture
+from tests.instances.patching import Patching
+from tests.instances.reporting_plane import status
+from tests.instances.shop import api_context, context, folder, shop, store  # noqa: F401 - fixtures
+from tests.migration.test_watch_of_patched_hosts import reboot
+
+# ruff: noqa: F811 - fixtures
+
+STARTING = messages.INSTANCE_STATE_CHANGING
+CANARY = {"canary": "1", "max_concurrency": "2"}
+SOAK = {**CANARY, "soak_ms": 600_000}
+
+
+@pytest.fixture
+async def patching(shop, hosts):
+    """h1 runs `web` and `db`."""
+    await shop.database.query("UPDATE node_sessions SET capabilities = capabilities || '{reboot}', boot_id = 'first'")
+    await shop.order("db", owner="other")
+    await report(shop, boot_id="first")
+    return Patching(shop, hosts)
+
+
+async def report(shop, *, boot_id="second", **states):
+    """Let h1 report these states of the named VMs, and the others as they are meant to be."""
+    await shop.turn_to(shop.now_ms + 1_000)
+    statuses = [
+        status(one.entry, states.get(one.entry.name, one.entry.state), made=True, layout=1, since_ms=shop.now_ms)
+        for one in await instances.of_host(shop.database, "h1", statuses=())
+    ]
+    await shop.signs(
+        "h1", *statuses, at_ms=shop.now_ms, boot_id=boot_id, room=linked_room("h1"), knows_assignments=True
+    )
+
+
+async def reboot_h1(patching, nodes=("h1", "h2"), *, shutdown_states=None, **fields):
+    """Begin a rollout, and let h1 reconnect from its reboot without a report."""
+    shop = patching.shop
+    await shop.turn_to(shop.now_ms + 1_000)
+    await patching.begin(nodes, drain=False, **{"max_concurrency": "1"} | fields)
+    await shop.database.query("UPDATE commands SET sent_boot_id = 'first'")
+    if shutdown_states:
+        await report(shop, boot_id="first", **shutdown_states)
+    await reboot(shop, "h1", "second")
+    await shop.turn_to(shop.now_ms + 60_000)
+    await shop.database.query("UPDATE node_sessions SET connected_at = compute_now() WHERE node_id = 'h1'")
+    await patching.end_command()
+
+
+async def outcome(patching, *, after_s=0):
+    await patching.work(after_s=after_s)
+    return await patching.state(), await patching.sent()
+
+
+@pytest.mark.parametrize(("fields", "report_after_s"), [(SOAK, 10), (CANARY, 10), ({}, 10), ({}, 295), ({}, 500)])
+async def test_vms_that_hang_hold_the_next_host_back_until_theirs_has_failed(shop, patching, fields, report_after_s):
+    await reboot_h1(patching, **fields)
+    assert await outcome(patching, after_s=report_after_s) == ("running", [])
+    await report(shop, web=STARTING, db=STARTING)
+    assert await outcome(patching, after_s=595) == ("running", [])
+    assert (await shop.ask("GET", patching.path))["waits_for"] == "changed-nodes"
+    assert await outcome(patching, after_s=6) == ("halted", [])
+    assert (await patching.node()).endswith("2 starting")
+
+
+@pytest.mark.parametrize("still_down", [{}, {"db": STARTING}], ids=["all", "all-but-one"])
+async def test_the_next_host_starts_when_the_vms_run(shop, patching, still_down):
+    await reboot_h1(patching)
+    await report(shop, web=STARTING, db=STARTING)
+    assert await outcome(patching) == ("running", [])
+    await report(shop, **still_down)
+    assert await outcome(patching) == ("running", ["h2"])
+
+
+@pytest.mark.parametrize("shutdown_states", [None, dict.fromkeys(["web", "db"], messages.INSTANCE_STATE_STOPPED)])
+async def test_a_host_that_never_reports_its_vms_fails(patching, shutdown_states):
+    await reboot_h1(patching, shutdown_states=shutdown_states)
+    assert await outcome(patching, after_s=599) == ("running", [])
+    assert await outcome(patching, after_s=2) == ("halted", [])
+    assert (await patching.node()).endswith("2 unreported")
+
+
+async def test_a_first_report_of_running_vms_frees_the_slot(shop, patching):
+    await reboot_h1(patching)
+    await report(shop)
+    assert await outcome(patching) == ("running", ["h2"])
+
+
+async def test_a_host_keeps_its_slot_while_failed_starts_are_still_excused(shop, patching):
+    await reboot_h1(patching)
+    await report(shop, web=messages.INSTANCE_STATE_FAILED, db=messages.INSTANCE_STATE_FAILED)
+    assert await outcome(patching) == ("running", [])
+    assert await outcome(patching, after_s=30) == ("halted", [])
+
+
+async def test_a_rollout_does_not_succeed_before_the_vms_of_its_last_host_are_back(shop, patching):
+    await reboot_h1(patching, ["h1"])
+    await report(shop, web=STARTING, db=STARTING)
+    assert await outcome(patching) == ("running", [])
+    assert await outcome(patching, after_s=601) == ("failed", [])
+
+
+async def test_nothing_waits_for_vms_that_their_customers_stop_and_start(shop, patching):
+    await reboot_h1(patching, **SOAK)
+    await report(shop)
+    await patching.work(after_s=590)
+    for action in ("stop", "start"):
+        await report(shop)
+        for name in ("web", "db"):
+            await shop.ask("POST", f"instances/{name}/{action}")
+    await report(shop, web=STARTING, db=STARTING)
+    assert await outcome(patching, after_s=10) == ("running", ["h2"])
