@@ -8,7 +8,7 @@ from tests.instances.migrating_hosts import hosts, linked_room  # noqa: F401 - `
 from tests.instances.patching import Patching
 from tests.instances.reporting_plane import status
 from tests.instances.shop import api_context, context, folder, shop, store  # noqa: F401 - fixtures
-from tests.migration.test_watch_of_patched_hosts import reboot
+from tests.migration.played_reboots import reboot
 
 # ruff: noqa: F811 - fixtures
 
