@@ -110,6 +110,7 @@ SYSTEM = {
         "unit/services/test_x509pop.py",
         # So do these. `make test` keeps the OpenStack API's servers, networks and refusals.
         "openstack/test_block_devices.py",
+        "openstack/test_bound_floating_ips.py",
         "openstack/test_floating_ips.py",
         "openstack/test_images.py",
         "openstack/test_no_replacement.py",

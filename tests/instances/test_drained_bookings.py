@@ -53,7 +53,7 @@ async def run_script(fleet, *, reboot_in_s, exit_code=0, boot_id="first", **opti
         "UPDATE commands SET state = $1, reason = $2, result = $3, sent_boot_id = 'first', finished_at = compute_now()"
         " WHERE kind = 'script.root' RETURNING id",
         *((6, "exit-code") if exit_code else (5, "")),
-        messages.ScriptResult(exit_code=exit_code, reboot_in_s=reboot_in_s).SerializeToString(),
+        messages.ScriptResult(exit_code=exit_code, reboot_in_ms=reboot_in_s and 1000 * reboot_in_s).SerializeToString(),
     )
     while await controller.reconcile():
         pass

@@ -33,7 +33,7 @@ async def end_script(patching, node_id, *, reboot_in_s=None, exit_code=0):
         " WHERE node_id = $1 AND state = 1",
         node_id,
         *((6, "exit-code") if exit_code else (5, "")),
-        messages.ScriptResult(exit_code=exit_code, reboot_in_s=reboot_in_s).SerializeToString(),
+        messages.ScriptResult(exit_code=exit_code, reboot_in_ms=reboot_in_s and 1000 * reboot_in_s).SerializeToString(),
     )
     await patching.work()
 

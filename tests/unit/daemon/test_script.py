@@ -77,13 +77,13 @@ def schedule(at_s: int, mode: str = "reboot") -> str:
     ("before", "script", "expected"),
     [
         ("", "true", None),
-        ("", schedule(1_060), 60),
-        ("", schedule(1_060, "kexec") + "; exit 1", 60),
+        ("", schedule(1_060), 60_000),
+        ("", schedule(1_060, "kexec") + "; exit 1", 60_000),
         ("", schedule(999), 0),
         ("", schedule(1_060, "dry-reboot"), None),
         ("", schedule(1_060, "poweroff"), None),
         (schedule(9_000), "true", None),
-        (schedule(9_000), schedule(1_060), 60),
+        (schedule(9_000), schedule(1_060), 60_000),
         ("", "echo 'echo b true' >> busctl", 0),
         ("", "echo 'echo stopping' >> systemctl", 0),
     ],
@@ -105,7 +105,7 @@ async def test_the_result_says_when_the_script_reboots_the_machine(tmp_path, mon
     async with handler_bench(tmp_path, config, create_handler, authority=SIGNED) as bench:
         for text in (before or "true", script):
             found = result(await bench.run("script.run", argv("sh", "-c", text, directory=str(tmp_path))))
-    assert (found.reboot_in_s if found.HasField("reboot_in_s") else None) == expected
+    assert (found.reboot_in_ms if found.HasField("reboot_in_ms") else None) == expected
 
 
 async def test_a_signal_is_an_exit_code_as_a_shell_has_it(bench: HandlerBench) -> None:

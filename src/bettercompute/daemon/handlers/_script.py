@@ -90,16 +90,16 @@ class Script:
                 if script_path is None and isinstance(error, FileNotFoundError):
                     sentence += "; to send a script from your machine, use `script --file`"
                 raise HandlerFailed(reason, sentence) from None
-        reboot_in_s = await self._reboot_in_s(context, earlier_reboot_ms=earlier_reboot_ms)
-        return await self._encode_outcome(outcome, user, stdout=stdout, stderr=stderr, reboot_in_s=reboot_in_s)
+        reboot_in_ms = await self._reboot_in_ms(context, earlier_reboot_ms=earlier_reboot_ms)
+        return await self._encode_outcome(outcome, user, stdout=stdout, stderr=stderr, reboot_in_ms=reboot_in_ms)
 
-    async def _reboot_in_s(self, context: HandlerContext, *, earlier_reboot_ms: int | None) -> int | None:
+    async def _reboot_in_ms(self, context: HandlerContext, *, earlier_reboot_ms: int | None) -> int | None:
         """Return how soon the program reboots the machine. None: it does not, as far as systemd knows."""
         root = self._root()
         reboot_ms = await shutdowns.scheduled_reboot_ms(root)
         # A reboot that was scheduled already, such as the nightly one of unattended-upgrades, must hold no rollout.
         if reboot_ms is not None and reboot_ms != earlier_reboot_ms:
-            return min(max(0, reboot_ms - context.world.clock.now_ms()) // 1000, _UINT32_MAX)
+            return min(max(0, reboot_ms - context.world.clock.now_ms()), _UINT32_MAX)
         return 0 if await shutdowns.has_begun(root) else None
 
     async def _user(self, context: HandlerContext, name: str) -> HostUser:
@@ -133,7 +133,7 @@ class Script:
         *,
         stdout: OutputFile,
         stderr: OutputFile,
-        reboot_in_s: int | None,
+        reboot_in_ms: int | None,
     ) -> bytes:
         exit_code = exit_status(outcome.exit_code)
         result = messages.ScriptResult(
@@ -143,7 +143,7 @@ class Script:
             user=user.name,
             ended_processes=len(outcome.left_running),
             ended_process_names=distinct_names(outcome.left_running),
-            reboot_in_s=reboot_in_s,
+            reboot_in_ms=reboot_in_ms,
         )
         encoded = encode_result(KINDS[self.kind], result)
         if exit_code:

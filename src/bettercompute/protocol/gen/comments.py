@@ -1534,7 +1534,7 @@ COMMENTS = {
     'bettercompute.agent.v1.ScriptResult.user': 'The user that it ran as.',
     'bettercompute.agent.v1.ScriptResult.ended_processes': 'How many processes it left running, which were ended with it.',
     'bettercompute.agent.v1.ScriptResult.ended_process_names': 'Their distinct names, at most 8.',
-    'bettercompute.agent.v1.ScriptResult.reboot_in_s': 'The seconds until a reboot that it has scheduled with systemd, or 0 if a shutdown has begun. Absent: neither, or the daemon does not report it.',
+    'bettercompute.agent.v1.ScriptResult.reboot_in_ms': 'The time until a reboot that it has scheduled with systemd, or 0 if a shutdown has begun. Absent: neither, or the daemon does not report it.',
     'bettercompute.agent.v1.ScriptOutput': 'What a script wrote to one stream.',
     'bettercompute.agent.v1.ScriptOutput.data': 'The last 64 KiB.',
     'bettercompute.agent.v1.ScriptOutput.dropped_bytes': 'How many bytes before them are not in `data`.',

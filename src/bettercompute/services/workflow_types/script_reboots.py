@@ -112,4 +112,4 @@ def _reboot_delay_ms(kind: str, encoded: bytes) -> int | None:
     except ProtocolError:
         return None
     assert isinstance(result, messages.ScriptResult), "`record` has checked the kind"
-    return min(1000 * result.reboot_in_s, _DELAY_MS_MAX) if result.HasField("reboot_in_s") else None
+    return min(result.reboot_in_ms, _DELAY_MS_MAX) if result.HasField("reboot_in_ms") else None

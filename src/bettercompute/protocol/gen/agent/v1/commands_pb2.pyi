@@ -1631,15 +1631,15 @@ class ScriptResult(_message.Message):
     USER_FIELD_NUMBER: _builtins.int
     ENDED_PROCESSES_FIELD_NUMBER: _builtins.int
     ENDED_PROCESS_NAMES_FIELD_NUMBER: _builtins.int
-    REBOOT_IN_S_FIELD_NUMBER: _builtins.int
+    REBOOT_IN_MS_FIELD_NUMBER: _builtins.int
     exit_code: _builtins.int
     """The program's exit code; 128 and the signal's number when a signal ended it."""
     user: _builtins.str
     """The user that it ran as."""
     ended_processes: _builtins.int
     """How many processes it left running, which were ended with it."""
-    reboot_in_s: _builtins.int
-    """The seconds until a reboot that it has scheduled with systemd, or 0 if a shutdown has begun. Absent: neither, or
+    reboot_in_ms: _builtins.int
+    """The time until a reboot that it has scheduled with systemd, or 0 if a shutdown has begun. Absent: neither, or
     the daemon does not report it.
     """
     @_builtins.property
@@ -1663,15 +1663,15 @@ class ScriptResult(_message.Message):
         user: _builtins.str = ...,
         ended_processes: _builtins.int = ...,
         ended_process_names: _abc.Iterable[_builtins.str] | None = ...,
-        reboot_in_s: _builtins.int | None = ...,
+        reboot_in_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_reboot_in_s", b"_reboot_in_s", "reboot_in_s", b"reboot_in_s", "stderr", b"stderr", "stdout", b"stdout"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_reboot_in_ms", b"_reboot_in_ms", "reboot_in_ms", b"reboot_in_ms", "stderr", b"stderr", "stdout", b"stdout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reboot_in_s", b"_reboot_in_s", "ended_process_names", b"ended_process_names", "ended_processes", b"ended_processes", "exit_code", b"exit_code", "reboot_in_s", b"reboot_in_s", "stderr", b"stderr", "stdout", b"stdout", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reboot_in_ms", b"_reboot_in_ms", "ended_process_names", b"ended_process_names", "ended_processes", b"ended_processes", "exit_code", b"exit_code", "reboot_in_ms", b"reboot_in_ms", "stderr", b"stderr", "stdout", b"stdout", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__reboot_in_s: _TypeAlias = _typing.Literal["reboot_in_s"]  # noqa: Y015
-    _WhichOneofArgType__reboot_in_s: _TypeAlias = _typing.Literal["_reboot_in_s", b"_reboot_in_s"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__reboot_in_s) -> _WhichOneofReturnType__reboot_in_s | None: ...
+    _WhichOneofReturnType__reboot_in_ms: _TypeAlias = _typing.Literal["reboot_in_ms"]  # noqa: Y015
+    _WhichOneofArgType__reboot_in_ms: _TypeAlias = _typing.Literal["_reboot_in_ms", b"_reboot_in_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__reboot_in_ms) -> _WhichOneofReturnType__reboot_in_ms | None: ...
 
 Global___ScriptResult: _TypeAlias = ScriptResult  # noqa: Y015
 
