@@ -13,6 +13,8 @@ from tests.migration.played_reboots import reboot
 # ruff: noqa: F811 - fixtures
 
 STARTING = messages.INSTANCE_STATE_CHANGING
+FAILED = messages.INSTANCE_STATE_FAILED
+LOST = messages.INSTANCE_STATE_DELETED
 CANARY = {"canary": "1", "max_concurrency": "2"}
 SOAK = {**CANARY, "soak_ms": 600_000}
 
@@ -26,13 +28,15 @@ async def patching(shop, hosts):
     return Patching(shop, hosts)
 
 
-async def report(shop, *, boot_id="second", **states):
+async def report(shop, *, boot_id="second", reason="", **states):
     """Let h1 report these states of the named VMs, and the others as they are meant to be."""
     await shop.turn_to(shop.now_ms + 1_000)
     statuses = [
         status(one.entry, states.get(one.entry.name, one.entry.state), made=True, layout=1, since_ms=shop.now_ms)
         for one in await instances.of_host(shop.database, "h1", statuses=())
     ]
+    for one in statuses:
+        one.reason = reason
     await shop.signs(
         "h1", *statuses, at_ms=shop.now_ms, boot_id=boot_id, room=linked_room("h1"), knows_assignments=True
     )
@@ -93,9 +97,57 @@ async def test_a_first_report_of_running_vms_frees_the_slot(shop, patching):
 
 async def test_a_host_keeps_its_slot_while_failed_starts_are_still_excused(shop, patching):
     await reboot_h1(patching)
-    await report(shop, web=messages.INSTANCE_STATE_FAILED, db=messages.INSTANCE_STATE_FAILED)
+    await report(shop, web=FAILED, db=FAILED)
     assert await outcome(patching) == ("running", [])
     assert await outcome(patching, after_s=30) == ("halted", [])
+
+
+@pytest.mark.parametrize(
+    ("state", "reason", "boot_id"),
+    [
+        (LOST, "lost", "second"),
+        (LOST, "lost", "first"),  # the outage's cause is `disk-lost` then
+        (FAILED, "pool-unreachable", "second"),
+        (FAILED, "disk-full", "second"),
+        (STARTING, "pool-refused", "second"),
+    ],
+)
+async def test_vms_without_their_storage_after_a_reboot_halt_the_rollout(shop, patching, state, reason, boot_id):
+    await reboot_h1(patching, **SOAK)
+    await report(shop, boot_id=boot_id, reason=reason, web=state, db=state)
+    assert await outcome(patching, after_s=601) == ("halted", [])
+    assert (await patching.node()).endswith(f"2 {reason}")
+
+
+@pytest.mark.parametrize(("state", "reason"), [(LOST, "lost"), (FAILED, "pool-unreachable")])
+async def test_vms_that_had_no_storage_before_the_change_do_not_count(shop, patching, state, reason):
+    await report(shop, boot_id="first", reason=reason, web=state, db=state)
+    await reboot_h1(patching)
+    await report(shop, web=STARTING, db=STARTING)
+    await report(shop, reason=reason, web=state, db=state)
+    assert await outcome(patching, after_s=31) == ("running", ["h2"])
+
+
+async def test_a_pool_that_fails_after_the_vms_are_back_does_not_count(shop, patching):
+    await reboot_h1(patching)
+    await report(shop)
+    await report(shop, reason="pool-unreachable", web=FAILED, db=FAILED)
+    assert await outcome(patching, after_s=31) == ("running", ["h2"])
+
+
+@pytest.mark.parametrize(("state", "expected"), [(LOST, "halted"), (messages.INSTANCE_STATE_STOPPED, "running")])
+async def test_a_drained_host_fails_if_it_loses_its_stopped_vms(shop, patching, state, expected):
+    for name in ("web", "db"):
+        await shop.ask("POST", f"instances/{name}/stop")
+    await report(shop, boot_id="first")
+    await patching.begin(canary="1", soak_ms=600_000)
+    await shop.database.query("UPDATE commands SET sent_boot_id = 'first'")
+    await reboot(shop, "h1", "second")
+    await shop.database.query("UPDATE node_sessions SET connected_at = compute_now() WHERE node_id = 'h1'")
+    await patching.end_command()
+    await report(shop, web=state, db=state)
+    assert await outcome(patching, after_s=31) == (expected, [])
+    assert ("2 lost" in await patching.node()) == (state == LOST)
 
 
 async def test_a_rollout_does_not_succeed_before_the_vms_of_its_last_host_are_back(shop, patching):

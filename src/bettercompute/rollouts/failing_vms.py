@@ -1,8 +1,8 @@
 """Decide whether VMs that crash or fail point to a fault of their host.
 
 A customer can crash a guest at will, or break it with a change. So all such VMs of one customer count as one. A VM is
-*stranded* if it went down with a crash, a host's reboot or a migration, and its host now fails to start it. No customer
-can bring that about, so each stranded VM counts.
+*stranded* if it went down with a crash, a host's reboot or a migration, and its host now fails to start it, or if its
+host has lost its disks. No customer can bring that about, so each stranded VM counts.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ HISTORY_MS: Final = 24 * 3_600_000
 """A VM does not count if it had crashed within this time before the change or the migration."""
 
 # The prefixes of the reasons that lie with storage, an image or a request, and say nothing about a host's software.
+# They do not excuse a VM that is down since its host's reboot: whatever the cause, more reboots take more VMs down.
 _UNRELATED_REASONS: Final = ("disk-full", "pool-", "image-", "download-", "iso-", "restore-", "snapshot-", "moved-away")
 _FAILURES_MIN: Final = 2
 # Coincidences are likelier on a full host, so it takes one more failure for each so many VMs that run there.
@@ -38,9 +39,11 @@ class FailingVm:
     owner: str
     """Empty: it belongs to no customer."""
     reason: str
-    """Why it is `failed`, `starting` or `unreported` if it hangs, or `crashed` if it is in another state by now."""
+    """Why it is `failed`, `starting` or `unreported` if it hangs, `lost`, or `crashed` if it is in another state."""
     is_down: bool
-    """It has an outage that has not ended."""
+    """It has an outage that has not ended, or is lost."""
+    is_down_since_reboot: bool = False
+    """It ran until its host's change, the host has rebooted, and it has not run in the new boot."""
 
 
 def count_failures(vms: Sequence[FailingVm]) -> int:
@@ -70,7 +73,7 @@ def describe(vms: Sequence[FailingVm]) -> str:
 
 
 def _relevant(vms: Sequence[FailingVm]) -> list[FailingVm]:
-    return [vm for vm in vms if not vm.reason.startswith(_UNRELATED_REASONS)]
+    return [vm for vm in vms if vm.is_down_since_reboot or not vm.reason.startswith(_UNRELATED_REASONS)]
 
 
 def _is_stranded(vm: FailingVm) -> bool:

@@ -1,11 +1,14 @@
--- VMs that had run, and have crashed or failed since. A crash is read from `outages`, because its VM may run again.
+-- VMs that had run, and have crashed, failed or been lost since. A crash is read from `outages`, because its VM may run again.
 
 -- name: failing_vms.on_changed_hosts
 -- other: read at each step; begins at the few failing VMs, not at the many changed hosts. A drained host is watched
 -- until the rollout ends, as in `rollout_watch.offline`. A VM is awaited if it went down by no act of its customer, and
 -- is `starting`, or `unreported` since its host's reboot. It hangs once that has lasted for long. A report covers all
 -- VMs of a host, so the search ends at the first that has run in this boot. A VM that went down during the watch counts
--- even if the report comes up to `hung_ms` after the watch. A host that shuts down reports its VMs as `off`
+-- even if the report comes up to `hung_ms` after the watch. A host that shuts down reports its VMs as `off`. No index
+-- has the `lost` VMs, so they are found by their outages. A stopped one has none, and is found only on a host that has
+-- just booted and has run no VM, as after a drain. `host-lost` and `host-unknown` are not reported by a host. The outage
+-- of a reboot begins at the host's last heartbeat, which may precede its change
 WITH unsettled AS MATERIALIZED (
   SELECT i.instance_id, (SELECT a.node_id FROM allocations a WHERE a.allocation_id = i.allocation_id) AS node_id,
          i.state, i.state_since, i.ran_in_boot,
@@ -30,13 +33,20 @@ failures AS MATERIALIZED (
   SELECT instance_id, node_id, state_since, least(down_since, state_since), nullif(state, 'failed') FROM unsettled
    WHERE CASE WHEN state = 'failed' THEN ran_in_boot IS NOT NULL ELSE down_since IS NOT NULL END
    UNION ALL
-  SELECT i.instance_id, s.node_id, s.connected_at, s.seen_before_boot, 'unreported'
+  SELECT i.instance_id, (SELECT a.node_id FROM allocations a WHERE a.allocation_id = i.allocation_id),
+         i.state_since, o.since, NULL
+    FROM outages o CROSS JOIN LATERAL (SELECT * FROM instances WHERE instance_id = o.instance_id LIMIT 1) i
+   WHERE o.until IS NULL AND o.since >= at_ms(:since_ms::bigint) - ms(:hung_ms) AND i.state = 'lost'
+   UNION ALL
+  SELECT i.instance_id, s.node_id, CASE WHEN i.state = 'lost' THEN i.state_since ELSE s.connected_at END,
+         s.seen_before_boot, CASE WHEN i.state <> 'lost' THEN 'unreported' END
     FROM none_has_run s
    CROSS JOIN LATERAL (
      SELECT allocation_id FROM allocations WHERE node_id = s.node_id AND booking_id IS NULL AND state <> 'ended' OFFSET 0) a
    CROSS JOIN LATERAL (SELECT * FROM instances WHERE allocation_id = a.allocation_id LIMIT 1) i
-   WHERE i.ran_in_boot NOT IN ('', s.boot_id)
-     AND (i.state = 'running' OR i.state = 'off' AND i.state_since >= s.seen_before_boot - ms(:hung_ms))),
+   WHERE i.state = 'lost'
+      OR i.ran_in_boot NOT IN ('', s.boot_id)
+         AND (i.state = 'running' OR i.state = 'off' AND i.state_since >= s.seen_before_boot - ms(:hung_ms))),
 watched AS MATERIALIZED (
   SELECT w.workflow_id, f.node_id, w.started_at, w.ended_at, f.instance_id, max(f.stuck_as) AS stuck_as,
          f.stuck_as IS NOT NULL AND f.since > compute_now() - ms(:hung_ms) AS is_awaited
@@ -51,17 +61,23 @@ watched AS MATERIALIZED (
    GROUP BY w.workflow_id, f.node_id, w.started_at, w.ended_at, f.instance_id, is_awaited)
 SELECT w.workflow_id, w.node_id, to_ms(w.ended_at) AS ended_at_ms, i.instance_id, i.owner, w.is_awaited,
        CASE WHEN i.state = 'failed' THEN i.reason
+            WHEN i.state = 'lost' THEN 'lost'
             WHEN w.stuck_as = 'starting' THEN coalesce(nullif(i.reason, ''), 'starting')
             ELSE coalesce(w.stuck_as, 'crashed') END AS reason,
-       w.stuck_as IS NOT NULL
-         OR (SELECT true FROM outages o WHERE o.instance_id = i.instance_id AND o.until IS NULL) IS NOT NULL AS is_down,
+       w.stuck_as IS NOT NULL OR i.state = 'lost' OR outage.is_new IS NOT NULL AS is_down,
+       (outage.is_new AND (SELECT s.seen_before_boot >= w.started_at - ms(:hung_ms) AND i.ran_in_boot <> s.boot_id
+                             FROM node_sessions s WHERE s.node_id = w.node_id)) IS TRUE AS is_down_since_reboot,
        CASE WHEN w.node_id IN (SELECT node_id FROM none_has_run) THEN 0 ELSE (
          SELECT count(*) FROM allocations a
           WHERE a.node_id = w.node_id AND a.booking_id IS NULL AND a.state <> 'ended'
             AND (SELECT r.state = 'running' AND r.part_of IS NULL FROM instances r WHERE r.allocation_id = a.allocation_id)
        ) END AS running
   FROM watched w CROSS JOIN LATERAL (SELECT * FROM instances WHERE instance_id = w.instance_id LIMIT 1) i
+  LEFT JOIN LATERAL (
+    SELECT o.since >= w.started_at - CASE WHEN o.cause = 'host-reboot' THEN ms(:hung_ms) ELSE ms(0) END AS is_new
+      FROM outages o WHERE o.instance_id = i.instance_id AND o.until IS NULL LIMIT 1) outage ON true
  WHERE i.part_of IS NULL
+   AND (i.state <> 'lost' OR outage.is_new IS NOT FALSE AND i.reason NOT IN ('host-lost', 'host-unknown'))
    AND (SELECT true FROM outages o WHERE o.instance_id = i.instance_id AND o.cause = 'crashed' AND o.since < w.started_at
            AND (o.until IS NULL OR o.until > w.started_at - ms(:history_ms)) LIMIT 1) IS NULL
  ORDER BY w.node_id, i.instance_id;
@@ -75,7 +91,8 @@ WITH arrivals AS MATERIALIZED (
    WHERE rollout_id IS NULL AND ended_at BETWEEN at_ms(:since_ms::bigint) AND compute_now()
      AND type = 'move' AND state = 'succeeded' AND data -> 'node_ids' ->> 0 = :node_id)
 SELECT DISTINCT i.instance_id, i.owner, CASE WHEN i.state = 'failed' THEN i.reason ELSE 'crashed' END AS reason,
-       (SELECT true FROM outages o WHERE o.instance_id = i.instance_id AND o.until IS NULL) IS NOT NULL AS is_down
+       (SELECT true FROM outages o WHERE o.instance_id = i.instance_id AND o.until IS NULL) IS NOT NULL AS is_down,
+       false AS is_down_since_reboot
   FROM arrivals m
  CROSS JOIN LATERAL (SELECT * FROM instances WHERE instance_id = m.instance_id LIMIT 1) i
  CROSS JOIN LATERAL (
