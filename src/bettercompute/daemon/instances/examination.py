@@ -11,11 +11,13 @@ import os
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final
 
 from bettercompute.daemon.instance_settings import CLOUD_HYPERVISOR, LIBVIRT_KVM, InstancesSettings
 from bettercompute.daemon.instances import system_state
 from bettercompute.daemon.instances.disks.disk_usage import DiskUsage
+from bettercompute.daemon.instances.disks.expected_mount import MOUNT_FILE, find_missing_mount
 from bettercompute.daemon.instances.disks.file_system import find_overcommitted_zvol, space_at
 from bettercompute.daemon.instances.libvirt import emulator, host_capabilities, hugetlbfs
 from bettercompute.daemon.instances.libvirt.virsh import plain, virsh
@@ -106,9 +108,14 @@ class Verdict:
         return printable(self.message)[:MAX_SENTENCE_CHARS]
 
 
-async def examine(runtimes: Sequence[str], settings: InstancesSettings, root: HostRoot) -> list[Verdict]:
-    """Return a verdict on each thing that these runtimes need. A driver's own needs are unknown."""
-    verdicts = await asyncio.to_thread(lambda: list(_examine_files(runtimes, settings, root)))
+async def examine(
+    runtimes: Sequence[str], settings: InstancesSettings, root: HostRoot, *, state_dir: Path | None = None
+) -> list[Verdict]:
+    """Return a verdict on each thing that these runtimes need. A driver's own needs are unknown.
+
+    With `state_dir`, it remembers there which mount holds the disks, and requires that mount from then on.
+    """
+    verdicts = await asyncio.to_thread(lambda: list(_examine_files(runtimes, settings, root, state_dir)))
     verdicts += await _pool_below(settings)
     if await system_state.is_shutting_down(root):
         problem = system_state.SHUTDOWN_MESSAGE
@@ -177,7 +184,9 @@ def lacking_for_pools(root: HostRoot | None = None) -> list[str]:
     return sorted(packages)
 
 
-def _examine_files(runtimes: Sequence[str], settings: InstancesSettings, root: HostRoot) -> Iterator[Verdict]:
+def _examine_files(
+    runtimes: Sequence[str], settings: InstancesSettings, root: HostRoot, state_dir: Path | None
+) -> Iterator[Verdict]:
     if CLOUD_HYPERVISOR in runtimes or (LIBVIRT_KVM in runtimes and settings.accelerator == "kvm"):
         # With another accelerator libvirt emulates the CPU, so a missing KVM concerns only Cloud Hypervisor.
         yield _kvm(root, runtime="" if settings.accelerator == "kvm" else CLOUD_HYPERVISOR)
@@ -190,7 +199,7 @@ def _examine_files(runtimes: Sequence[str], settings: InstancesSettings, root: H
         no_tc = "without tc, the host cannot find a firewall that cuts its guests off: install iproute2 or iproute-tc"
         yield _verdict("tc", no_tc, reason="no-tc", closes="")
     yield _taps(root)
-    yield _folder(settings)
+    yield _missing_mount(settings, root, state_dir) or _folder(settings)
     if (problem := why_no_passthrough(root)) is not None:
         yield _verdict("iommu", problem, reason="no-iommu", closes=lacks.GPUS)
     if LIBVIRT_KVM in runtimes:
@@ -229,6 +238,18 @@ def _programs(root: HostRoot, packages: dict[str, str], *, runtime: str = "") ->
 def _taps(root: HostRoot) -> Verdict:
     problem = "the host has no /dev/net/tun for the NICs of guests: run `modprobe tun`"
     return _verdict("taps", "" if root.exists("dev/net/tun") else problem, reason="no-tun")
+
+
+def _missing_mount(settings: InstancesSettings, root: HostRoot, state_dir: Path | None) -> Verdict | None:
+    """Return a failed verdict if the file system that held the disks' folder is not mounted."""
+    if state_dir is None:
+        return None
+    record = state_dir / MOUNT_FILE
+    if (mount_point := find_missing_mount(settings.folder, record=record, root=root)) is None:
+        return None
+    problem = f"{mount_point} is not mounted, but it held the disks of instances"
+    fix = f"mount it or, if you have removed that mount on purpose, delete {record}"
+    return _verdict("folder", f"{problem}: {fix}", reason="no-folder")
 
 
 def _folder(settings: InstancesSettings) -> Verdict:

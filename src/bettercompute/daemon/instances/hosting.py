@@ -327,7 +327,8 @@ class LocalHosting:
 
     async def examine(self) -> list[Verdict]:
         """Check the host's requirements without changing it."""
-        return await examine(self._all_runtimes, self._config.instances, self._means.root())
+        config = self._config
+        return await examine(self._all_runtimes, config.instances, self._means.root(), state_dir=config.state_dir)
 
     async def examine_for_pools(self) -> list[Verdict]:
         """Check the host's requirements for storage pools."""
