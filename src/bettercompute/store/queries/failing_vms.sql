@@ -1,4 +1,4 @@
--- VMs that had run, and have crashed, failed or been lost since. A crash is read from `outages`, because its VM may run again.
+-- VMs that had run, and have crashed, failed or been lost since. A crash is read from `outages`: its VM may run again.
 
 -- name: failing_vms.on_changed_hosts
 -- other: read at each step; begins at the few failing VMs, not at the many changed hosts. A drained host is watched
