@@ -167,3 +167,69 @@ async def test_nothing_waits_for_vms_that_their_customers_stop_and_start(shop, p
             await shop.ask("POST", f"instances/{name}/{action}")
     await report(shop, web=STARTING, db=STARTING)
     assert await outcome(patching, after_s=10) == ("running", ["h2"])
+
+
+async def reconnect(shop):
+    await shop.database.query("UPDATE node_sessions SET connected_at = compute_now() WHERE node_id = 'h1'")
+
+
+async def test_a_start_that_was_requested_while_the_host_was_down_counts_from_its_return(shop, patching):
+    await patching.begin(drain=False, max_concurrency="1")
+    await shop.database.query("UPDATE commands SET sent_boot_id = 'first'")
+    await reboot(shop, "h1", "second")
+    for name in ("web", "db"):
+        await shop.ask("POST", f"instances/{name}/restart")
+    await shop.turn_to(shop.now_ms + 600_000)
+    await reconnect(shop)
+    await report(shop, web=STARTING, db=STARTING)
+    await patching.end_command()
+    assert await outcome(patching, after_s=595) == ("running", [])
+    assert await outcome(patching, after_s=6) == ("halted", [])
+
+
+@pytest.mark.parametrize("fields", [{}, {**CANARY, "soak_ms": 60_000}])
+@pytest.mark.parametrize("is_pool_back", [True, False])
+async def test_a_late_pool_is_awaited_after_a_reboot(shop, patching, fields, is_pool_back):
+    await reboot_h1(patching, **fields)
+    await report(shop, reason="pool-unreachable", web=FAILED, db=FAILED)
+    assert await outcome(patching, after_s=595) == ("running", [])
+    if is_pool_back:
+        await report(shop)
+    assert await outcome(patching, after_s=6) == (("running", ["h2"]) if is_pool_back else ("halted", []))
+
+
+@pytest.mark.parametrize(
+    ("condition", "vm_state", "expected"),
+    [("PoolUnreachable", FAILED, "running"), ("PoolUnreachable", None, "halted"), ("HostUnfit", FAILED, "halted")],
+)
+async def test_the_soak_excuses_only_a_late_pool_and_only_while_vms_wait(shop, patching, condition, vm_state, expected):
+    await reboot_h1(patching, **SOAK)
+    await report(shop, **({"reason": "pool-unreachable", "web": vm_state, "db": vm_state} if vm_state else {}))
+    await shop.database.query(
+        "INSERT INTO node_conditions (node_id, type, source, status) VALUES ('h1', $1, 'daemon', 'true')", condition
+    )
+    assert await outcome(patching, after_s=60) == (expected, [])
+
+
+@pytest.mark.parametrize(("state", "reason"), [(STARTING, ""), (FAILED, "pool-unreachable")])
+async def test_a_host_that_keeps_reconnecting_is_not_awaited_for_ever(shop, patching, state, reason):
+    await reboot_h1(patching)
+    await report(shop, reason=reason, web=state, db=state)
+    for _ in range(4):
+        await reconnect(shop)
+        await patching.work(after_s=300)
+    assert await outcome(patching) == ("halted", [])
+
+
+async def test_retries_do_not_outlast_the_watch_of_a_host_that_returned_after_its_turn(shop, patching):
+    await patching.begin_script(drain=False, canary="1", soak_ms=120_000, watch_ms=60_000)
+    await shop.database.query("UPDATE commands SET sent_boot_id = 'first'")
+    await patching.end_script("h1", 5)
+    await reboot(shop, "h1", "second")
+    await shop.turn_to(shop.now_ms + 400_000)
+    await reconnect(shop)
+    for _ in range(3):
+        await report(shop, web=STARTING, db=STARTING)
+        await report(shop, reason="pool-unreachable", web=FAILED, db=FAILED)
+        await patching.work(after_s=200)
+    assert (await patching.state(), await patching.scripts()) == ("halted", [])

@@ -113,11 +113,13 @@ async def watched_progress(
     # Read the canaries only if the one that was changed last is still soaking. Otherwise none is.
     if _is_soaking(rollout, progress, changed_for_ms=rollout.now_ms - progress.last_canary_ended_at_ms):
         canaries = await rollout_watch.canaries(transaction, rollout, state=WorkflowState.SUCCEEDED)
+        in_doubt_ids = _recovering_ids(hosts, failed_node_ids=())
         for workflow_id, (memory, canary) in canaries.items():
             if not _is_soaking(rollout, progress, changed_for_ms=canary.changed_for_ms):
                 continue
             # The result is either the canary's failure, or what to remember about it for the next step.
-            verdict = soak.judge(memory, canary, soak_ms=rollout.soak_ms)
+            judged = soak.excuse_late_pool(canary) if workflow_id in in_doubt_ids else canary
+            verdict = soak.judge(memory, judged, soak_ms=rollout.soak_ms)
             if isinstance(verdict, EndWorkflow):
                 failed[canary.node_id] = EndedNode(
                     workflow_id=workflow_id, state=verdict.state, reason=verdict.reason, message=verdict.message

@@ -24,7 +24,7 @@ HISTORY_MS: Final = 24 * 3_600_000
 """A VM does not count if it had crashed within this time before the change or the migration."""
 
 # The prefixes of the reasons that lie with storage, an image or a request, and say nothing about a host's software.
-# They do not excuse a VM that is down since its host's reboot: whatever the cause, more reboots take more VMs down.
+# They excuse a VM that is down since its host's reboot only for `HUNG_MS`: more reboots would take more VMs down.
 _UNRELATED_REASONS: Final = ("disk-full", "pool-", "image-", "download-", "iso-", "restore-", "snapshot-", "moved-away")
 _FAILURES_MIN: Final = 2
 # Coincidences are likelier on a full host, so it takes one more failure for each so many VMs that run there.
@@ -64,6 +64,11 @@ def is_host_in_doubt(vms: Sequence[FailingVm], *, awaited: Sequence[FailingVm], 
     """
     by_id = {vm.instance_id: vm for vm in (*vms, *awaited)}
     return is_host_at_fault(list(by_id.values()), running=running)
+
+
+def awaits_storage(vm: FailingVm, *, host_back_for_ms: int) -> bool:
+    """Return whether a VM's storage may merely be late after its host's reboot, as when Ceph runs on that host too."""
+    return vm.is_down_since_reboot and vm.reason.startswith(_UNRELATED_REASONS) and host_back_for_ms < HUNG_MS
 
 
 def describe(vms: Sequence[FailingVm]) -> str:

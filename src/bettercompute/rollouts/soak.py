@@ -75,6 +75,11 @@ def judge(memory: CanaryMemory, canary: CanarySnapshot, *, soak_ms: int) -> Cana
     )
 
 
+def excuse_late_pool(canary: CanarySnapshot) -> CanarySnapshot:
+    """Ignore the unreachable pool of a canary whose VMs are awaited. It fails anyway unless they come back in time."""
+    return replace(canary, faults=[fault for fault in canary.faults if fault != "condition PoolUnreachable"])
+
+
 def _interruption(memory: CanaryMemory, canary: CanarySnapshot) -> str:
     """Describe why a canary has a new session. Empty: the node is not to blame."""
     if memory.session_epoch is None or canary.asked_to_restart:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, fields
 
-from bettercompute.rollouts.failing_vms import ARRIVAL_MS, HISTORY_MS, HUNG_MS, RECENT_MS, FailingVm
+from bettercompute.rollouts.failing_vms import ARRIVAL_MS, HISTORY_MS, HUNG_MS, RECENT_MS, FailingVm, awaits_storage
+from bettercompute.rollouts.pace import return_within_ms
 from bettercompute.store.database import Queries, Row
 from bettercompute.store.rollouts import StoredRollout
 
@@ -37,6 +38,7 @@ async def on_changed_hosts(queries: Queries, rollout: StoredRollout) -> list[Cha
         soak_ms=rollout.soak_ms,
         recent_ms=RECENT_MS,
         hung_ms=HUNG_MS,
+        return_ms=return_within_ms(rollout.watch_ms),
         history_ms=HISTORY_MS,
     )
     hosts: dict[str, ChangedHost] = {}
@@ -48,7 +50,10 @@ async def on_changed_hosts(queries: Queries, rollout: StoredRollout) -> list[Cha
             running=row["running"],
         )
         host = hosts.setdefault(host.node_id, host)
-        (host.awaited if row["is_awaited"] else host.vms).append(_vm(row))
+        vm = _vm(row)
+        back_for_ms = rollout.now_ms - (row["back_at_ms"] or 0)
+        is_awaited = row["is_awaited"] or awaits_storage(vm, host_back_for_ms=back_for_ms)
+        (host.awaited if is_awaited else host.vms).append(vm)
     return list(hosts.values())
 
 

@@ -1,21 +1,16 @@
 -- VMs that had run, and have crashed, failed or been lost since. A crash is read from `outages`: its VM may run again.
 
 -- name: failing_vms.on_changed_hosts
--- other: read at each step; begins at the few failing VMs, not at the many changed hosts. A drained host is watched
--- until the rollout ends, as in `rollout_watch.offline`. A VM is awaited if it went down by no act of its customer, and
--- is `starting`, or `unreported` since its host's reboot. It hangs once that has lasted for long. A report covers all
--- VMs of a host, so the search ends at the first that has run in this boot. A VM that went down during the watch counts
--- even if the report comes up to `hung_ms` after the watch. A host that shuts down reports its VMs as `off`. No index
--- has the `lost` VMs, so they are found by their outages. A stopped one has none, and is found only on a host that has
--- just booted and has run no VM, as after a drain. `host-lost` and `host-unknown` are not reported by a host. The outage
--- of a reboot begins at the host's last heartbeat, which may precede its change
-WITH unsettled AS MATERIALIZED (
+-- other: read at each step; begins at the few failing VMs, not at the many changed hosts
+WITH starting_or_failed AS MATERIALIZED (
+  -- `down_since` is set if the VM went down by no act of its customer.
   SELECT i.instance_id, (SELECT a.node_id FROM allocations a WHERE a.allocation_id = i.allocation_id) AS node_id,
          i.state, i.state_since, i.ran_in_boot,
          (SELECT o.since FROM outages o WHERE o.instance_id = i.instance_id AND o.until IS NULL
              AND o.cause IN ('host-reboot', 'cold-migration', 'migration-pause')) AS down_since
     FROM instances i WHERE i.state IN ('starting', 'failed') AND i.state_since >= at_ms(:since_ms::bigint)),
-none_has_run AS MATERIALIZED (
+idle_booted_hosts AS MATERIALIZED (
+  -- They have just booted, and have run no VM. A report covers all VMs of a host, so the first that has run is enough.
   SELECT s.node_id, s.boot_id, s.connected_at, s.seen_before_boot FROM node_sessions s
    WHERE s.seen_before_boot >= compute_now() - ms(:recent_ms)
      AND s.connected_at >= greatest(at_ms(:since_ms::bigint), compute_now() - 2 * ms(:hung_ms))
@@ -24,60 +19,82 @@ none_has_run AS MATERIALIZED (
              AND (SELECT i.ran_in_boot = s.boot_id FROM instances i WHERE i.allocation_id = a.allocation_id)
            LIMIT 1) IS NULL),
 failures AS MATERIALIZED (
+  -- Crashed, and still down. `stuck_as` is `starting` or `unreported` for a VM that may yet come back, and else null.
   SELECT instance_id, node_id, since, since AS down_since, NULL AS stuck_as FROM outages
    WHERE until IS NULL AND cause = 'crashed'
    UNION ALL
+  -- Crashed lately, and no longer down.
   SELECT instance_id, node_id, since, since, NULL FROM outages
    WHERE until >= greatest(at_ms(:since_ms::bigint), compute_now() - ms(:recent_ms)) AND cause = 'crashed'
    UNION ALL
-  SELECT instance_id, node_id, state_since, least(down_since, state_since), nullif(state, 'failed') FROM unsettled
+  -- Failed, or starting after a reboot or a migration.
+  SELECT instance_id, node_id, state_since, least(down_since, state_since), nullif(state, 'failed')
+    FROM starting_or_failed
    WHERE CASE WHEN state = 'failed' THEN ran_in_boot IS NOT NULL ELSE down_since IS NOT NULL END
    UNION ALL
+  -- Lost while it ran. No index has the `lost` VMs, so they are found by their outages.
   SELECT i.instance_id, (SELECT a.node_id FROM allocations a WHERE a.allocation_id = i.allocation_id),
          i.state_since, o.since, NULL
     FROM outages o CROSS JOIN LATERAL (SELECT * FROM instances WHERE instance_id = o.instance_id LIMIT 1) i
    WHERE o.until IS NULL AND o.since >= at_ms(:since_ms::bigint) - ms(:hung_ms) AND i.state = 'lost'
    UNION ALL
+  -- Without an outage: unreported since the reboot, or lost while it was stopped, as after a drain.
   SELECT i.instance_id, s.node_id, CASE WHEN i.state = 'lost' THEN i.state_since ELSE s.connected_at END,
          s.seen_before_boot, CASE WHEN i.state <> 'lost' THEN 'unreported' END
-    FROM none_has_run s
+    FROM idle_booted_hosts s
    CROSS JOIN LATERAL (
      SELECT allocation_id FROM allocations WHERE node_id = s.node_id AND booking_id IS NULL AND state <> 'ended' OFFSET 0) a
    CROSS JOIN LATERAL (SELECT * FROM instances WHERE allocation_id = a.allocation_id LIMIT 1) i
    WHERE i.state = 'lost'
       OR i.ran_in_boot NOT IN ('', s.boot_id)
+         -- A host that shuts down reports its VMs as `off`.
          AND (i.state = 'running' OR i.state = 'off' AND i.state_since >= s.seen_before_boot - ms(:hung_ms))),
-watched AS MATERIALIZED (
-  SELECT w.workflow_id, f.node_id, w.started_at, w.ended_at, f.instance_id, max(f.stuck_as) AS stuck_as,
-         f.stuck_as IS NOT NULL AND f.since > compute_now() - ms(:hung_ms) AS is_awaited
+watched_failures AS MATERIALIZED (
+  SELECT w.workflow_id, f.node_id, w.started_at, w.ended_at, reboot.boot_id, reboot.back_at, f.instance_id,
+         max(f.stuck_as) AS stuck_as,
+         -- A start that was requested while the host was down can begin only when the host is back.
+         f.stuck_as IS NOT NULL AND greatest(f.since, reboot.back_at) > compute_now() - ms(:hung_ms) AS is_awaited
     FROM failures f
-   CROSS JOIN LATERAL (SELECT * FROM workflows WHERE rollout_id = :rollout_id AND subject = f.node_id LIMIT 1) w
+   CROSS JOIN LATERAL (
+     SELECT *, greatest(ended_at, soak_restarted_at) + ms(:watch_ms)
+               + CASE WHEN canary THEN ms(:soak_ms) ELSE ms(0) END AS watched_until
+       FROM workflows WHERE rollout_id = :rollout_id AND subject = f.node_id LIMIT 1) w
+    LEFT JOIN LATERAL (
+     -- The host's reboot since its change. Only the latest connect is stored, so `back_at` is capped by the time at
+     -- which the host had to be back. Otherwise a host that keeps reconnecting would be awaited for ever.
+     SELECT s.boot_id, least(s.connected_at, greatest(w.ended_at, s.seen_before_boot + ms(:return_ms))) AS back_at
+       FROM node_sessions s
+      WHERE s.node_id = f.node_id AND s.seen_before_boot >= w.started_at - ms(:hung_ms) LIMIT 1) reboot ON true
    WHERE w.state = 'succeeded' AND NOT w.forgiven
      AND f.since >= greatest(w.started_at, at_ms((w.data ->> 'reopened_ms')::bigint))
+     -- A drained host is watched until the rollout ends, as in `rollout_watch.offline`.
      AND (w.type = 'drain' AND :watch_ms::bigint > 0
-          OR greatest(f.down_since, f.since - ms(:hung_ms))
-             <= greatest(w.ended_at, w.soak_restarted_at) + ms(:watch_ms)
-                + CASE WHEN w.canary THEN ms(:soak_ms) ELSE ms(0) END)
-   GROUP BY w.workflow_id, f.node_id, w.started_at, w.ended_at, f.instance_id, is_awaited)
-SELECT w.workflow_id, w.node_id, to_ms(w.ended_at) AS ended_at_ms, i.instance_id, i.owner, w.is_awaited,
+          -- A VM that went down during the watch counts even if it is reported after the watch, or after the wait.
+          OR f.down_since <= w.watched_until
+             AND f.since <= greatest(w.watched_until, reboot.back_at + ms(:hung_ms)) + ms(:hung_ms))
+   GROUP BY w.workflow_id, f.node_id, w.started_at, w.ended_at, reboot.boot_id, reboot.back_at, f.instance_id, is_awaited)
+SELECT w.workflow_id, w.node_id, to_ms(w.ended_at) AS ended_at_ms, to_ms(w.back_at) AS back_at_ms, i.instance_id, i.owner,
+       w.is_awaited,
        CASE WHEN i.state = 'failed' THEN i.reason
             WHEN i.state = 'lost' THEN 'lost'
             WHEN w.stuck_as = 'starting' THEN coalesce(nullif(i.reason, ''), 'starting')
             ELSE coalesce(w.stuck_as, 'crashed') END AS reason,
        w.stuck_as IS NOT NULL OR i.state = 'lost' OR outage.is_new IS NOT NULL AS is_down,
-       (outage.is_new AND (SELECT s.seen_before_boot >= w.started_at - ms(:hung_ms) AND i.ran_in_boot <> s.boot_id
-                             FROM node_sessions s WHERE s.node_id = w.node_id)) IS TRUE AS is_down_since_reboot,
-       CASE WHEN w.node_id IN (SELECT node_id FROM none_has_run) THEN 0 ELSE (
+       (outage.is_new AND i.ran_in_boot <> w.boot_id) IS TRUE AS is_down_since_reboot,
+       CASE WHEN w.node_id IN (SELECT node_id FROM idle_booted_hosts) THEN 0 ELSE (
          SELECT count(*) FROM allocations a
           WHERE a.node_id = w.node_id AND a.booking_id IS NULL AND a.state <> 'ended'
             AND (SELECT r.state = 'running' AND r.part_of IS NULL FROM instances r WHERE r.allocation_id = a.allocation_id)
        ) END AS running
-  FROM watched w CROSS JOIN LATERAL (SELECT * FROM instances WHERE instance_id = w.instance_id LIMIT 1) i
+  FROM watched_failures w CROSS JOIN LATERAL (SELECT * FROM instances WHERE instance_id = w.instance_id LIMIT 1) i
   LEFT JOIN LATERAL (
+    -- The outage of a reboot begins at the host's last heartbeat, which may precede its change.
     SELECT o.since >= w.started_at - CASE WHEN o.cause = 'host-reboot' THEN ms(:hung_ms) ELSE ms(0) END AS is_new
       FROM outages o WHERE o.instance_id = i.instance_id AND o.until IS NULL LIMIT 1) outage ON true
  WHERE i.part_of IS NULL
+   -- `host-lost` and `host-unknown` are not reported by a host.
    AND (i.state <> 'lost' OR outage.is_new IS NOT FALSE AND i.reason NOT IN ('host-lost', 'host-unknown'))
+   -- The VM had not crashed shortly before the change.
    AND (SELECT true FROM outages o WHERE o.instance_id = i.instance_id AND o.cause = 'crashed' AND o.since < w.started_at
            AND (o.until IS NULL OR o.until > w.started_at - ms(:history_ms)) LIMIT 1) IS NULL
  ORDER BY w.node_id, i.instance_id;
