@@ -6,6 +6,7 @@ import pytest
 
 from bettercompute.protocol import messages
 from bettercompute.store.statements import statements
+from bettercompute.vms import lacks
 from tests.instances import played_pool
 from tests.instances.made_up_hosts import add_node
 from tests.instances.migrating_hosts import hosts  # noqa: F401 - a fixture
@@ -293,3 +294,66 @@ async def test_a_retry_waits_for_the_last_nodes_reboot(shop, patching):
     await reboot(shop, "h2", "second")
     await patching.work()
     assert await patching.scripts() == ["h1"]
+
+
+async def cancel_before_distant_reboot(patching, node_id="h1", *, after_s):
+    await patching.stop_web()
+    await patching.begin_script([node_id])
+    await end_script(patching, node_id, reboot_in_s=36_000)
+    await patching.work(after_s=after_s)
+    await patching.shop.ask("POST", f"{patching.path}/cancel")
+    await patching.work()
+
+
+@pytest.mark.parametrize("after_s", [0, 7_200])
+async def test_a_cancelled_drain_waits_only_for_the_watch_time(patching, after_s):
+    await cancel_before_distant_reboot(patching, after_s=after_s)
+    if not after_s:
+        assert await patching.end_check() == 0
+        await patching.work(after_s=301)
+    assert await patching.end_check() == 1
+    assert (await patching.node(), await patching.enabled()) == ("succeeded : ", ["h1", "h2"])
+
+
+@pytest.mark.parametrize("is_check_allowed", [True, False])
+async def test_a_cancelled_drain_enables_no_host_that_may_still_reboot(shop, patching, is_check_allowed):
+    await add_ceph(shop, "192.0.2.1", "192.0.2.2")
+    await cancel_before_distant_reboot(patching, after_s=7_200)
+    if is_check_allowed:
+        await patching.end_check(messages.HostCheck(outcome="failed", reason=lacks.SHUTTING_DOWN))
+    else:
+        await patching.end_check(reason="rejected-kind-not-allowed")
+    assert ((await patching.node()).startswith("failed unfit"), await patching.enabled()) == (True, ["h2"])
+    assert (await shop.ask("GET", patching.path))["ended_at"]
+    await report(shop)
+    await patching.begin(["h2"], drain=False)
+    assert "may still reboot" in await patching.node("h2")
+
+
+async def test_a_cancelled_drain_still_waits_for_a_host_that_is_rebooting(shop, patching):
+    await cancel_before_distant_reboot(patching, after_s=36_001)
+    await patching.set_state("h1", "disconnected")
+    await patching.work(after_s=600)
+    await reboot(shop, "h1", "second")
+    await patching.set_state("h1", "connected")
+    await patching.work()
+    await patching.end_check()
+    assert (await patching.node(), await patching.enabled()) == ("succeeded : ", ["h1", "h2"])
+
+
+@pytest.mark.parametrize(
+    ("exit_code", "rebooted_after_s", "outcome"),
+    [(0, 1_800, "succeeded"), (1, 1_800, "succeeded"), (0, 900, "failed unstable"), (0, 2_400, "failed unstable")],
+)
+async def test_an_ended_rollout_explains_the_reboot_that_it_has_announced(
+    shop, patching, exit_code, rebooted_after_s, outcome
+):
+    await patching.begin_script(["h1"], drain=False)
+    await end_script(patching, "h1", reboot_in_s=1_800, exit_code=exit_code)
+    await patching.work(after_s=rebooted_after_s - 120)
+    await patching.begin(FLEET, drain=False)
+    await patching.end_command()
+    await patching.work(after_s=120)
+    await reboot(shop, "h1", "second")
+    await patching.work()
+    assert (await patching.node()).startswith(outcome)

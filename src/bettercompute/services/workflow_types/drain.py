@@ -267,10 +267,7 @@ class Turn:
             is_lost=host.is_lost,
             # A host that was unfit before its turn need not be fit after it.
             unfit=_why_unfit(host) if self.node.data.get("was_fit") else "",
-            reboot_wait_ms=max(
-                draining.reboot_wait_ms(rollout.kind, watch_ms=rollout.watch_ms),
-                draining.scheduled_reboot_wait_ms(due_in_ms=self.node.data.get("reboot_due_ms", 0) - since_ms),
-            ),
+            reboot_wait_ms=self._reboot_wait_ms(since_ms=since_ms),
         )
         if self.phase is Phase.RETURNING or why_held or not facts.is_present:
             return facts
@@ -292,6 +289,24 @@ class Turn:
             migrations_held="" if verdict is None else verdict.message,
         )
 
+    def _reboot_wait_ms(self, *, since_ms: int) -> int:
+        """Return how long after `since_ms` a reboot by the node's script is awaited.
+
+        A cancelled rollout does not wait for one that is not due yet, because the operator may have cancelled that too.
+        If not, the node fails its check.
+        """
+        rollout = self.rollout
+        wait_ms = draining.reboot_wait_ms(rollout.kind, watch_ms=rollout.watch_ms)
+        due_ms = self.node.data.get("reboot_due_ms", 0)
+        if rollout.state == RolloutState.CANCELLED and rollout.now_ms < due_ms:
+            return wait_ms
+        return max(wait_ms, draining.scheduled_reboot_wait_ms(due_in_ms=due_ms - since_ms))
+
+    async def _is_reboot_ahead(self, transaction: Transaction) -> bool:
+        """Return whether the reboot that the node's script has scheduled is still to come, unless it was cancelled."""
+        is_ahead = self.rollout.now_ms < self.node.data.get("reboot_due_ms", 0)
+        return is_ahead and not await stored_drains.has_rebooted_since(transaction, command_id=self.node.command_id)
+
     async def _check_return(self, transaction: Transaction, facts: Facts) -> tuple[str, dict[str, Any]]:
         """Check that the node has finished any reboot and, if it is going to get guests, that it can run them.
 
@@ -309,7 +324,10 @@ class Turn:
             found = await capacity_recheck.outcome(transaction, check_id, runtime=runtime, now_ms=self.rollout.now_ms)
         else:
             found = capacity_recheck.Outcome(has_passed=True, is_impossible=True)
-        if found.is_impossible and draining.may_still_reboot(self.rollout.kind, waited_ms=facts.waited_ms):
+        if found.is_impossible and (
+            draining.may_still_reboot(self.rollout.kind, waited_ms=facts.waited_ms)
+            or await self._is_reboot_ahead(transaction)
+        ):
             return "it cannot be checked, and the script may have scheduled a reboot", {}
         if found.has_passed:
             return "", {}
@@ -424,6 +442,10 @@ class Turn:
         await rollouts.end_workflows(transaction, rollout, [ended])
         if may_reboot:
             await rollout_watch.expect_reboots(transaction, rollout, [ended])
+        elif step.reason == "unfit" and await self._is_reboot_ahead(
+            transaction
+        ):  # other rollouts must still spare Ceph
+            await rollout_watch.allow_for_reboots(transaction, rollout, [node.workflow_id])
         if step.cancel and node.command_id is not None:
             await cancel_commands(context, transaction, [node.command_id], asked_by=ACTOR, why=step.message)
         return True

@@ -107,8 +107,9 @@ SELECT h.node_id,
 -- name: rollout_watch.rebooted
 -- other: read at each step; begins at the nodes that have rebooted lately, not at the many changed ones. A command
 -- explains a reboot if it was sent to any node of that machine in the boot that has ended, and had not finished long
--- before that boot's last heartbeat. A drained host's own script does not: its turn has waited for that reboot, and the
--- host has been open to VMs since. A boot that ended before the rollout was reopened is excused too
+-- before that boot's last heartbeat, or had scheduled a reboot for about then. A drained host's own script does not:
+-- its turn has waited for that reboot, and the host has been open to VMs since. A boot that ended before the rollout was
+-- reopened is excused too
 WITH booted AS MATERIALIZED (
   SELECT node_id, boot_id, seen_before_boot FROM node_sessions WHERE seen_before_boot >= at_ms(:since_ms::bigint))
 SELECT w.workflow_id, w.subject, (to_ms(s.seen_before_boot) < (w.data ->> 'reopened_ms')::bigint) IS TRUE OR EXISTS (
@@ -119,7 +120,12 @@ SELECT w.workflow_id, w.subject, (to_ms(s.seen_before_boot) < (w.data ->> 'reope
             AND c.kind = ANY (:rebooting_kinds::text[])
             AND CASE WHEN c.id = w.command_id THEN w.type <> 'drain'
                      ELSE c.finished_at IS NULL
-                       OR c.finished_at > s.seen_before_boot - ms(greatest(:delay_ms::bigint, other.watch_ms)) END
+                       OR c.finished_at > s.seen_before_boot - ms(greatest(:delay_ms::bigint, other.watch_ms))
+                       OR (SELECT s.seen_before_boot BETWEEN due_at - ms(:delay_ms::bigint)
+                                      AND due_at + ms(greatest(:delay_ms::bigint, other.watch_ms))
+                             FROM workflows turn, at_ms((turn.data ->> 'reboot_due_ms')::bigint) due_at
+                            WHERE turn.rollout_id = other.rollout_id AND turn.subject = c.node_id
+                              AND turn.command_id = c.id) END
        ) OR w.type <> 'drain' AND (SELECT tenant_controlled FROM nodes WHERE node_id = w.subject) AS excused
   FROM booted s
  CROSS JOIN LATERAL (SELECT * FROM workflows WHERE rollout_id = :rollout_id AND subject = s.node_id LIMIT 1) w
