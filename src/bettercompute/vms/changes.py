@@ -203,7 +203,7 @@ def rebuild(
     if image is not None:
         set_root_image(entry, image)
     elif imports.has_imported_root_disk(entry):
-        problem = f"instance {entry.name} was imported or its image is gone, so its root disk cannot be made again"
+        problem = f"instance {entry.name} was imported or its image is gone, so it has no image for its root disk"
         fix = "give an image or a backup with --image"
         raise conflict(Code.IMAGE_UNUSABLE, problem, fix, customer_fix="choose an image or a backup")
     if ssh_keys is not None:
