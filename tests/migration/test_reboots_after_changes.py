@@ -5,6 +5,7 @@ import re
 import pytest
 
 from bettercompute.protocol import messages
+from bettercompute.store import fences
 from bettercompute.store.statements import statements
 from bettercompute.vms import lacks
 from tests.instances import played_pool
@@ -357,3 +358,18 @@ async def test_an_ended_rollout_explains_the_reboot_that_it_has_announced(
     await reboot(shop, "h1", "second")
     await patching.work()
     assert (await patching.node()).startswith(outcome)
+
+
+@pytest.mark.parametrize(
+    ("drain", "down_after_s", "is_back", "is_rebooting"),
+    [(False, 610, False, True), (True, 610, False, True), (False, 10, False, False), (False, 610, True, False)],
+    ids=["after the rollout's end", "drained", "too early", "down again"],
+)
+async def test_failover_waits_for_the_reboot_of_a_script(shop, patching, drain, down_after_s, is_back, is_rebooting):
+    await patching.begin_script(["h2"], drain=drain)
+    await end_script(patching, "h2", reboot_in_s=600)
+    await patching.work(after_s=down_after_s)
+    if is_back:
+        await reboot(shop, "h2", "second")
+    await patching.set_state("h2", "disconnected")
+    assert await fences.is_rebooting(shop.database, "h2") == is_rebooting

@@ -71,7 +71,7 @@ async def count_offline_hosts_by_pool(
 
 
 async def is_rebooting(queries: Queries, node_id: str) -> bool:
-    """Return whether a host has got a command to reboot, and has not come back yet."""
+    """Return whether a host reboots for a command or for a rollout's script, and has not come back yet."""
     return await queries.fetch_one("fences.is_rebooting", node_id=node_id) is not None
 
 

@@ -59,8 +59,21 @@ SELECT (SELECT a.node_id FROM allocations a WHERE a.allocation_id = i.allocation
  WHERE i.state IN ('starting', 'failed') AND i.reason = 'pool-unreachable' AND i.part_of IS NULL;
 
 -- name: fences.is_rebooting
--- other: read; a reboot runs until its node is back
-SELECT id FROM commands WHERE node_id = :node_id AND state IN (2, 3, 4) AND kind = 'node.reboot' LIMIT 1;
+-- other: read; a reboot runs until its node is back. A rollout's script counts if the host went down at about the time
+-- that the script had announced, and has not been back since. Its rollout may have ended before that
+SELECT id FROM commands WHERE node_id = :node_id AND state IN (2, 3, 4) AND kind = 'node.reboot'
+ UNION ALL
+SELECT w.command_id
+  FROM (SELECT rollout_id FROM rollouts WHERE ended_at IS NULL
+         UNION ALL
+        SELECT rollout_id FROM rollouts WHERE ended_at BETWEEN compute_now() - interval '1 day' AND compute_now()) r
+ CROSS JOIN LATERAL (
+   SELECT command_id, at_ms((data ->> 'reboot_due_ms')::bigint) AS due_at
+     FROM workflows WHERE rollout_id = r.rollout_id AND subject = :node_id LIMIT 1) w
+  JOIN node_sessions s ON s.node_id = :node_id
+ WHERE s.disconnected_at BETWEEN w.due_at - interval '1 minute' AND w.due_at + interval '5 minutes'
+   AND s.boot_id = (SELECT sent_boot_id FROM commands WHERE id = w.command_id)
+ LIMIT 1;
 
 -- name: fences.list_page
 -- other: read; a host that came back before it was fenced is left out
