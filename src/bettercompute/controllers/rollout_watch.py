@@ -19,17 +19,29 @@ from bettercompute.rollouts import draining, failing_vms, soak
 from bettercompute.rollouts.pace import RolloutProgress, RolloutState, return_within_ms
 from bettercompute.rollouts.soak import CanaryMemory
 from bettercompute.rollouts.workflows import EndWorkflow, WorkflowState, WorkflowType
+from bettercompute.store import capacity, rollout_watch, rollouts
 from bettercompute.store import failing_vms as stored_failing_vms
-from bettercompute.store import rollout_watch, rollouts
 from bettercompute.store.database import Transaction
 from bettercompute.store.failing_vms import ChangedHost
 from bettercompute.store.rollouts import EndedNode, ReadyNode, StoredRollout
 from bettercompute.text.quantities import format_duration
+from bettercompute.vms import lacks
 
 __all__ = ["remember_faults", "watched_progress"]
 
 AfterHarm: TypeAlias = Callable[[Transaction, StoredRollout, Sequence[str]], Awaitable[Mapping[str, str]]]
 """Gets the ids of the nodes that have just failed after their change, and returns what to append to their messages."""
+
+
+async def healthiest_first(transaction: Transaction, nodes: Sequence[ReadyNode]) -> list[ReadyNode]:
+    """Order the candidates for canaries. A node that is broken already cannot show that the change breaks it."""
+    node_ids = [node.subject for node in nodes]
+    faults = await rollout_watch.count_faults(transaction, node_ids)
+    # A disabled host raises no condition for its missing requirements.
+    for host in await capacity.hosts(transaction, node_ids=node_ids):
+        if host.room.runtimes and lacks.in_the_way(host.room.lacks, runtime=host.room.runtimes[0]):
+            faults[host.node_id] += 1
+    return sorted(nodes, key=lambda node: (not node.canary, faults[node.subject]))
 
 
 async def remember_faults(transaction: Transaction, rollout: StoredRollout, canaries: Sequence[ReadyNode]) -> None:
@@ -40,7 +52,7 @@ async def remember_faults(transaction: Transaction, rollout: StoredRollout, cana
             transaction, rollout, state=WorkflowState.WAITING, workflow_ids=workflow_ids
         )
         await rollout_watch.remember(
-            transaction, {workflow_id: CanaryMemory(faults=health.faults) for workflow_id, (_, health) in found.items()}
+            transaction, {workflow_id: soak.before_attempt(*canary) for workflow_id, canary in found.items()}
         )
 
 

@@ -23,7 +23,13 @@ from bettercompute import telemetry
 from bettercompute.controllers import rollout_drains
 from bettercompute.controllers.follower_sweep import FollowerSweep
 from bettercompute.controllers.rollout_clocks import Clocks, keep_clocks
-from bettercompute.controllers.rollout_watch import AfterHarm, fail_crashed_hosts, remember_faults, watched_progress
+from bettercompute.controllers.rollout_watch import (
+    AfterHarm,
+    fail_crashed_hosts,
+    healthiest_first,
+    remember_faults,
+    watched_progress,
+)
 from bettercompute.controllers.subjects import SubjectLoop
 from bettercompute.delivery.interruptions import Cancel
 from bettercompute.delivery.pauses import Pause
@@ -84,6 +90,8 @@ _STEP_SPECS_MAX: Final = 500
 _STEP_RESULT_PAGES_MAX: Final = 5
 # A step looks past this many Ceph servers that must wait, for other nodes that can start.
 _HELD_NODES_MAX: Final = 200
+# The choice of canaries looks past this many nodes with faults.
+_SPARE_CANARIES_MAX: Final = 200
 # The search for offline nodes reads all waiting nodes, so a busy rollout does it only this often.
 # This is less than `INTERVAL_MS`, so that every regular run searches.
 _OFFLINE_CHECK_MS: Final = 4_000
@@ -359,6 +367,7 @@ class RolloutController:
         match pacing.decide(pace_of(rollout), progress, now_ms=rollout.now_ms):
             case StartNodes(count, canaries_only):
                 if canaries_only and not rollout.canaries_chosen:
+                    ready = await healthiest_first(transaction, ready)
                     canary_ids = [node.workflow_id for node in ready[: rollout.canaries]]
                     await rollouts.choose_canaries(transaction, rollout_id=rollout.rollout_id, workflow_ids=canary_ids)
                 candidates = ready[: progress.canaries_ready] if canaries_only else ready  # canaries sort first
@@ -514,7 +523,7 @@ def _ready_nodes_needed(rollout: StoredRollout, progress: RolloutProgress) -> in
     if rollout.canaries_chosen:
         return needed
     # All canaries are chosen at once, from the nodes that are connected when the first one starts.
-    return max(needed, rollout.canaries)
+    return max(needed, rollout.canaries + _SPARE_CANARIES_MAX) if rollout.canaries else needed
 
 
 def _starts_max(rollout: StoredRollout) -> int:

@@ -16,6 +16,8 @@ __all__ = ["SETTLE_MS", "CanaryMemory", "CanarySnapshot", "judge"]
 
 SETTLE_MS: Final = 30_000
 """New faults are ignored for this long after the change: drivers and spec sections need a moment after a restart."""
+# A retry may fix the faults of an earlier attempt, but a host checks some of its conditions only once a minute.
+_RETRY_SETTLE_MS: Final = 3 * 60_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -23,7 +25,9 @@ class CanaryMemory:
     """What the soak remembers of a canary. It is stored as JSON, so fields may only be added."""
 
     faults: Sequence[str] = ()
-    """The faults that the node had before its change."""
+    """The faults that the node had before its change, which begins with the first attempt that ran."""
+    faults_at_retry: Sequence[str] = ()
+    """The faults that it had when its latest retry began."""
     session_epoch: int | None = None
     """None: the node was not looked at since its change."""
     boot_id: str = ""
@@ -52,11 +56,20 @@ class CanarySnapshot:
     """Since the remembered session, an operator's command has ended the daemon on purpose."""
     was_unchanged: bool = False
     """It had the change before the rollout, so its faults from before the change may be unknown."""
+    is_retry: bool = False
+    """An earlier attempt has failed, and may have changed the node."""
+
+
+def before_attempt(memory: CanaryMemory, canary: CanarySnapshot) -> CanaryMemory:
+    """Return what to remember of a canary whose turn begins. What a failed attempt has broken remains a new fault."""
+    if canary.is_retry:
+        return CanaryMemory(faults=memory.faults, faults_at_retry=canary.faults)
+    return CanaryMemory(faults=canary.faults)
 
 
 def judge(memory: CanaryMemory, canary: CanarySnapshot, *, soak_ms: int) -> CanaryMemory | EndWorkflow:
     """Return the canary's failure, or what to remember. A first interruption only begins the soak again."""
-    new_faults = sorted(set(canary.faults) - set(memory.faults))
+    new_faults = _new_faults(memory, canary, soak_ms=soak_ms)
     if new_faults and canary.changed_for_ms >= min(SETTLE_MS, soak_ms):
         what = "it had the change already, and is unhealthy" if canary.was_unchanged else "new since its change"
         return EndWorkflow(WorkflowState.FAILED, "unhealthy", f"{what}: {', '.join(new_faults)}")
@@ -78,6 +91,12 @@ def judge(memory: CanaryMemory, canary: CanarySnapshot, *, soak_ms: int) -> Cana
 def excuse_late_pool(canary: CanarySnapshot) -> CanarySnapshot:
     """Ignore the unreachable pool of a canary whose VMs are awaited. It fails anyway unless they come back in time."""
     return replace(canary, faults=[fault for fault in canary.faults if fault != "condition PoolUnreachable"])
+
+
+def _new_faults(memory: CanaryMemory, canary: CanarySnapshot, *, soak_ms: int) -> list[str]:
+    """Return the faults since the change, except those that a retry still has time to clear."""
+    may_clear = memory.faults_at_retry if canary.changed_for_ms < min(_RETRY_SETTLE_MS, soak_ms) else ()
+    return sorted(set(canary.faults).difference(memory.faults, may_clear))
 
 
 def _interruption(memory: CanaryMemory, canary: CanarySnapshot) -> str:

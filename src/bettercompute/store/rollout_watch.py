@@ -249,6 +249,12 @@ async def canaries(
         after = rows[-1]["subject"]
 
 
+async def count_faults(queries: Queries, node_ids: Sequence[str]) -> dict[str, int]:
+    """Return by node id the number of its conditions and of its VMs that are down."""
+    rows = await queries.fetch("rollout_watch.count_faults", node_ids=list(node_ids))
+    return {row["node_id"]: row["faults"] for row in rows}
+
+
 async def remember(transaction: Transaction, memories: Mapping[str, CanaryMemory]) -> None:
     """Store the soak's observations of these canaries, by workflow id."""
     if memories:
@@ -274,6 +280,7 @@ def _snapshot(row: Row, *, now_ms: int) -> CanarySnapshot:
         changed_for_ms=now_ms - row["ended_at_ms"],
         faults=[*conditions, *failing_sections],
         was_unchanged=row["was_unchanged"],
+        is_retry=row["is_retry"],
         **{name: row[name] for name in ("session_epoch", "boot_id", "route", "daemon_started", "asked_to_restart")},
     )
 

@@ -663,7 +663,7 @@ async def forgive(transaction: Transaction, *, rollout_id: str) -> None:
 async def retry_failed(transaction: Transaction, rollout: StoredRollout) -> int:
     """Requeue the failed nodes and return their number."""
     rows = await transaction.fetch(
-        "rollouts.retry_failed", rollout_id=rollout.rollout_id, revision=rollout.revision + 1
+        "rollouts.retry_failed", rollout_id=rollout.rollout_id, revision=rollout.revision + 1, reads_report=READS_REPORT
     )
     return len(rows)
 

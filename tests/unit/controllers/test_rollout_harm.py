@@ -136,12 +136,13 @@ async def test_a_reconnect_that_the_control_plane_causes_counts_only_with_a_rest
 
 @pytest.mark.parametrize("fault", ["condition", "section"])
 async def test_only_a_new_fault_fails_a_canary(context, fault):
-    condition = "INSERT INTO node_conditions (node_id, type, source, status) VALUES ('n1', $1, 'daemon', 'true')"
-    await context.database.query(condition, "HostClockOff")
+    condition = "INSERT INTO node_conditions (node_id, type, source, status) VALUES ($1, $2, 'daemon', 'true')"
+    for node_id in FLEET:  # or a healthier node would be the canary
+        await context.database.query(condition, node_id, "HostClockOff")
     rollout_id = await soaking(context)
     assert (await read(context, rollout_id)).waits_for == "soak"
     if fault == "condition":
-        await context.database.query(condition, "DriverUnhealthy")
+        await context.database.query(condition, "n1", "DriverUnhealthy")
     else:
         failing = {"section": "host", "convergence": messages.SECTION_CONVERGENCE_FAILED}
         report = messages.StatusReport(sections=[failing]).SerializeToString()

@@ -63,7 +63,9 @@ class DrainWork(CommandWork):
             await hosts.disable_for_rollout(
                 context, transaction, row.node_id, rollout_id=rollout.rollout_id, asked_by=rollout.leader
             )
-        fit = {host.node_id for host in await capacity.hosts(transaction, node_ids=node_ids) if not _why_unfit(host)}
+        found = await capacity.hosts(transaction, node_ids=node_ids)
+        fit = {host.node_id for host in found if not _why_unfit(host)}
+        missed = {host.node_id: _missed_requirements(host) for host in found}
         return [
             StartedNode(
                 workflow_id=node.workflow_id,
@@ -71,7 +73,7 @@ class DrainWork(CommandWork):
                 # Never store False: on a retry, the failed attempt may have made the host unfit, and the earlier
                 # `was_fit` must survive.
                 data=_INITIAL_DATA
-                | {"was_disabled": node.subject in disabled}
+                | {"was_disabled": node.subject in disabled, "missed_before": missed.get(node.subject)}
                 | ({"was_fit": True} if node.subject in fit else {}),
             )
             for node in nodes
@@ -265,8 +267,7 @@ class Turn:
             offline_ms=0 if host.away_since_ms is None else rollout.now_ms - host.away_since_ms,
             is_enabled=host.enabled,
             is_lost=host.is_lost,
-            # A host that was unfit before its turn need not be fit after it.
-            unfit=_why_unfit(host) if self.node.data.get("was_fit") else "",
+            unfit=self._why_newly_unfit(host),
             reboot_wait_ms=self._reboot_wait_ms(since_ms=since_ms),
         )
         if self.phase is Phase.RETURNING or why_held or not facts.is_present:
@@ -288,6 +289,13 @@ class Turn:
             awaits_memory=placement.MEMORY_IN_USE in obstacle,
             migrations_held="" if verdict is None else verdict.message,
         )
+
+    def _why_newly_unfit(self, host: Host) -> str:
+        """Return what the host misses since its turn. It need not meet the requirements that it missed before."""
+        if self.node.data.get("was_fit"):
+            return _why_unfit(host)
+        missed_before = self.node.data.get("missed_before")
+        return "" if missed_before is None else _why_unfit(host, ignoring=missed_before)
 
     def _reboot_wait_ms(self, *, since_ms: int) -> int:
         """Return how long after `since_ms` a reboot by the node's script is awaited.
@@ -475,8 +483,15 @@ def _stays_unusable(host: Host) -> bool:
     return not host.room.runtimes or lacks.in_the_way(examined, runtime=host.room.runtimes[0]) is not None
 
 
-def _why_unfit(host: Host) -> str:
+def _missed_requirements(host: Host) -> list[str] | None:
+    """Return the reasons of a host's missing requirements. None: it has no runtime, or has not been examined yet."""
+    reasons = [missing.reason for missing in host.room.lacks]
+    return reasons if host.room.runtimes and lacks.NOT_EXAMINED not in reasons else None
+
+
+def _why_unfit(host: Host, *, ignoring: Sequence[str] = ()) -> str:
     if not host.room.runtimes:
         return "it has no runtime for guests"
-    missing_requirement = lacks.in_the_way(host.room.lacks, runtime=host.room.runtimes[0])
+    relevant = [missing for missing in host.room.lacks if missing.reason not in ignoring]
+    missing_requirement = lacks.in_the_way(relevant, runtime=host.room.runtimes[0])
     return "" if missing_requirement is None else missing_requirement.message

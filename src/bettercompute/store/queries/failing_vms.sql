@@ -1,7 +1,8 @@
 -- VMs that had run, and have crashed, failed or been lost since. A crash is read from `outages`: its VM may run again.
 
 -- name: failing_vms.on_changed_hosts
--- other: read at each step; begins at the few failing VMs, not at the many changed hosts
+-- other: read at each step; begins at the few failing VMs, not at the many changed hosts. A retried host was changed
+-- at its first attempt, but a failure from before the retry counts only if it lasts
 WITH starting_or_failed AS MATERIALIZED (
   -- `down_since` is set if the VM went down by no act of its customer.
   SELECT i.instance_id, (SELECT a.node_id FROM allocations a WHERE a.allocation_id = i.allocation_id) AS node_id,
@@ -20,27 +21,27 @@ idle_booted_hosts AS MATERIALIZED (
            LIMIT 1) IS NULL),
 failures AS MATERIALIZED (
   -- Crashed, and still down. `stuck_as` is `starting` or `unreported` for a VM that may yet come back, and else null.
-  SELECT instance_id, node_id, since, since AS down_since, NULL AS stuck_as FROM outages
+  SELECT instance_id, node_id, since, since AS down_since, NULL AS stuck_as, true AS lasts FROM outages
    WHERE until IS NULL AND cause = 'crashed'
    UNION ALL
   -- Crashed lately, and no longer down.
-  SELECT instance_id, node_id, since, since, NULL FROM outages
+  SELECT instance_id, node_id, since, since, NULL, false FROM outages
    WHERE until >= greatest(at_ms(:since_ms::bigint), compute_now() - ms(:recent_ms)) AND cause = 'crashed'
    UNION ALL
   -- Failed, or starting after a reboot or a migration.
-  SELECT instance_id, node_id, state_since, least(down_since, state_since), nullif(state, 'failed')
+  SELECT instance_id, node_id, state_since, least(down_since, state_since), nullif(state, 'failed'), true
     FROM starting_or_failed
    WHERE CASE WHEN state = 'failed' THEN ran_in_boot IS NOT NULL ELSE down_since IS NOT NULL END
    UNION ALL
   -- Lost while it ran. No index has the `lost` VMs, so they are found by their outages.
   SELECT i.instance_id, (SELECT a.node_id FROM allocations a WHERE a.allocation_id = i.allocation_id),
-         i.state_since, o.since, NULL
+         i.state_since, o.since, NULL, true
     FROM outages o CROSS JOIN LATERAL (SELECT * FROM instances WHERE instance_id = o.instance_id LIMIT 1) i
    WHERE o.until IS NULL AND o.since >= at_ms(:since_ms::bigint) - ms(:hung_ms) AND i.state = 'lost'
    UNION ALL
   -- Without an outage: unreported since the reboot, or lost while it was stopped, as after a drain.
   SELECT i.instance_id, s.node_id, CASE WHEN i.state = 'lost' THEN i.state_since ELSE s.connected_at END,
-         s.seen_before_boot, CASE WHEN i.state <> 'lost' THEN 'unreported' END
+         s.seen_before_boot, CASE WHEN i.state <> 'lost' THEN 'unreported' END, true
     FROM idle_booted_hosts s
    CROSS JOIN LATERAL (
      SELECT allocation_id FROM allocations WHERE node_id = s.node_id AND booking_id IS NULL AND state <> 'ended' OFFSET 0) a
@@ -48,31 +49,47 @@ failures AS MATERIALIZED (
    WHERE i.state = 'lost'
       OR i.ran_in_boot NOT IN ('', s.boot_id)
          -- A host that shuts down reports its VMs as `off`.
-         AND (i.state = 'running' OR i.state = 'off' AND i.state_since >= s.seen_before_boot - ms(:hung_ms))),
+         AND (i.state = 'running' OR i.state = 'off' AND i.state_since >= s.seen_before_boot - ms(:hung_ms))
+   UNION ALL
+  -- Lost while it was stopped, on a retried canary. Its host's reboot may be long ago.
+  SELECT i.instance_id, w.subject, i.state_since, i.state_since, NULL, true
+    FROM workflows w
+   CROSS JOIN LATERAL (
+     SELECT allocation_id FROM allocations WHERE node_id = w.subject AND booking_id IS NULL AND state <> 'ended' OFFSET 0) a
+   CROSS JOIN LATERAL (SELECT * FROM instances WHERE allocation_id = a.allocation_id LIMIT 1) i
+   WHERE w.rollout_id = :rollout_id AND w.state = 'succeeded' AND w.canary AND w.data -> 'first_change_ms' IS NOT NULL
+     AND i.state = 'lost' AND i.state_since < w.started_at),
 watched_failures AS MATERIALIZED (
-  SELECT w.workflow_id, f.node_id, w.started_at, w.ended_at, reboot.boot_id, reboot.back_at, f.instance_id,
+  SELECT w.workflow_id, f.node_id, w.changed_at, w.ended_at, reboot.boot_id, reboot.back_at, f.instance_id,
          max(f.stuck_as) AS stuck_as,
          -- A start that was requested while the host was down can begin only when the host is back.
-         f.stuck_as IS NOT NULL AND greatest(f.since, reboot.back_at) > compute_now() - ms(:hung_ms) AS is_awaited
+         f.stuck_as IS NOT NULL AND greatest(f.since, reboot.back_at) > compute_now() - ms(:hung_ms)
+         -- A retry may have fixed what an earlier attempt broke, so those VMs get time to come back.
+         OR f.lasts AND w.changed_at < w.started_at AND least(f.since, f.down_since) < w.started_at
+            AND w.ended_at > compute_now() - ms(:hung_ms) AS is_awaited
     FROM failures f
    CROSS JOIN LATERAL (
-     SELECT *, greatest(ended_at, soak_restarted_at) + ms(:watch_ms)
-               + CASE WHEN canary THEN ms(:soak_ms) ELSE ms(0) END AS watched_until
+     SELECT *, coalesce(at_ms((data ->> 'first_change_ms')::bigint), started_at) AS changed_at,
+            greatest(ended_at, soak_restarted_at) + ms(:watch_ms)
+            + CASE WHEN canary THEN ms(:soak_ms) ELSE ms(0) END AS watched_until
        FROM workflows WHERE rollout_id = :rollout_id AND subject = f.node_id LIMIT 1) w
     LEFT JOIN LATERAL (
      -- The host's reboot since its change. Only the latest connect is stored, so `back_at` is capped by the time at
      -- which the host had to be back. Otherwise a host that keeps reconnecting would be awaited for ever.
      SELECT s.boot_id, least(s.connected_at, greatest(w.ended_at, s.seen_before_boot + ms(:return_ms))) AS back_at
        FROM node_sessions s
-      WHERE s.node_id = f.node_id AND s.seen_before_boot >= w.started_at - ms(:hung_ms) LIMIT 1) reboot ON true
-   WHERE w.state = 'succeeded' AND NOT w.forgiven
-     AND f.since >= greatest(w.started_at, at_ms((w.data ->> 'reopened_ms')::bigint))
+      WHERE s.node_id = f.node_id AND s.seen_before_boot >= w.changed_at - ms(:hung_ms) LIMIT 1) reboot ON true
+   -- The retry of a spec ends as `unchanged`, because the first attempt has published it.
+   WHERE (w.state = 'succeeded' OR w.state = 'skipped' AND w.reason = 'unchanged' AND w.changed_at < w.started_at)
+     AND NOT w.forgiven
+     AND f.since >= greatest(CASE WHEN f.lasts THEN w.changed_at ELSE w.started_at END,
+                             at_ms((w.data ->> 'reopened_ms')::bigint))
      -- A drained host is watched until the rollout ends, as in `rollout_watch.offline`.
      AND (w.type = 'drain' AND :watch_ms::bigint > 0
           -- A VM that went down during the watch counts even if it is reported after the watch, or after the wait.
           OR f.down_since <= w.watched_until
              AND f.since <= greatest(w.watched_until, reboot.back_at + ms(:hung_ms)) + ms(:hung_ms))
-   GROUP BY w.workflow_id, f.node_id, w.started_at, w.ended_at, reboot.boot_id, reboot.back_at, f.instance_id, is_awaited)
+   GROUP BY w.workflow_id, f.node_id, w.changed_at, w.ended_at, reboot.boot_id, reboot.back_at, f.instance_id, is_awaited)
 SELECT w.workflow_id, w.node_id, to_ms(w.ended_at) AS ended_at_ms, to_ms(w.back_at) AS back_at_ms, i.instance_id, i.owner,
        w.is_awaited,
        CASE WHEN i.state = 'failed' THEN i.reason
@@ -89,14 +106,14 @@ SELECT w.workflow_id, w.node_id, to_ms(w.ended_at) AS ended_at_ms, to_ms(w.back_
   FROM watched_failures w CROSS JOIN LATERAL (SELECT * FROM instances WHERE instance_id = w.instance_id LIMIT 1) i
   LEFT JOIN LATERAL (
     -- The outage of a reboot begins at the host's last heartbeat, which may precede its change.
-    SELECT o.since >= w.started_at - CASE WHEN o.cause = 'host-reboot' THEN ms(:hung_ms) ELSE ms(0) END AS is_new
+    SELECT o.since >= w.changed_at - CASE WHEN o.cause = 'host-reboot' THEN ms(:hung_ms) ELSE ms(0) END AS is_new
       FROM outages o WHERE o.instance_id = i.instance_id AND o.until IS NULL LIMIT 1) outage ON true
  WHERE i.part_of IS NULL
    -- `host-lost` and `host-unknown` are not reported by a host.
    AND (i.state <> 'lost' OR outage.is_new IS NOT FALSE AND i.reason NOT IN ('host-lost', 'host-unknown'))
    -- The VM had not crashed shortly before the change.
-   AND (SELECT true FROM outages o WHERE o.instance_id = i.instance_id AND o.cause = 'crashed' AND o.since < w.started_at
-           AND (o.until IS NULL OR o.until > w.started_at - ms(:history_ms)) LIMIT 1) IS NULL
+   AND (SELECT true FROM outages o WHERE o.instance_id = i.instance_id AND o.cause = 'crashed' AND o.since < w.changed_at
+           AND (o.until IS NULL OR o.until > w.changed_at - ms(:history_ms)) LIMIT 1) IS NULL
  ORDER BY w.node_id, i.instance_id;
 
 -- name: failing_vms.after_leaving

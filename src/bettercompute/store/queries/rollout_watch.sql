@@ -147,7 +147,7 @@ SELECT count(*) AS nodes, to_ms(min(ended_at) + ms(:pause_ms)) AS first_ends_ms 
 -- other: read at each step of a soak; a page of the canaries. One that had the change already has succeeded too
 SELECT w.workflow_id, w.subject, w.soak::text AS soak, coalesce(to_ms(w.ended_at), 0) AS ended_at_ms, s.session_epoch,
        coalesce(s.boot_id, '') AS boot_id, concat_ws(' ', s.gateway_id, s.cert_serial, s.trust_version) AS route,
-       t.report, w.state = 'skipped' AS was_unchanged,
+       t.report, w.state = 'skipped' AS was_unchanged, w.data -> 'first_change_ms' IS NOT NULL AS is_retry,
        ARRAY (SELECT d.type FROM node_conditions d WHERE d.node_id = w.subject AND d.status = 'true') AS conditions,
        CASE WHEN s.session_epoch <> (w.soak ->> 'session_epoch')::bigint THEN EXISTS (
          SELECT FROM node_events e WHERE e.node_id = w.subject AND e.journal_id = s.journal_id
@@ -164,6 +164,17 @@ SELECT w.workflow_id, w.subject, w.soak::text AS soak, coalesce(to_ms(w.ended_at
    AND (w.state <> 'skipped' OR w.reason = 'unchanged' AND :state = 'succeeded')
    AND (:workflow_ids::text[] IS NULL OR w.workflow_id = ANY (:workflow_ids::text[])) AND w.subject > :after
  ORDER BY w.subject LIMIT :page_size;
+
+-- name: rollout_watch.count_faults
+-- other: read once, when canaries are chosen; each node's conditions, and its VMs that are lost or have an outage
+SELECT n.node_id,
+       (SELECT count(*) FROM node_conditions d WHERE d.node_id = n.node_id AND d.status = 'true')
+       + (SELECT count(*) FROM allocations a
+           WHERE a.node_id = n.node_id AND a.booking_id IS NULL AND a.state <> 'ended'
+             AND (SELECT i.state = 'lost'
+                         OR (SELECT true FROM outages o WHERE o.instance_id = i.instance_id AND o.until IS NULL)
+                    FROM instances i WHERE i.allocation_id = a.allocation_id)) AS faults
+  FROM unnest(:node_ids::text[]) AS n (node_id);
 
 -- name: rollout_watch.remember
 -- other: under the rollout's lock; a further interruption begins the soak again

@@ -165,10 +165,13 @@ SELECT w.workflow_id, w.subject, w.command_id, w.tries, w.data::text AS data, to
  ORDER BY w.subject LIMIT :at_most::bigint;
 
 -- name: rollouts.start
--- other: under the rollout's lock
+-- other: under the rollout's lock; a retry keeps the requirements that a drained host missed before its first change
 UPDATE workflows w
    SET state = 'running', started_at = compute_now(), tries = w.tries + 1, command_id = begun.command_id,
-       data = (w.data - 'reboot_due_ms') || begun.data::jsonb, reason = '', message = '', revision = :revision
+       data = (w.data - 'reboot_due_ms')
+              || CASE WHEN w.data -> 'first_change_ms' IS NULL THEN begun.data::jsonb
+                      ELSE begun.data::jsonb - 'missed_before' END,
+       reason = '', message = '', revision = :revision
   FROM unnest(:workflow_ids::text[], :command_ids::text[], :datas::text[]) AS begun (workflow_id, command_id, data)
  WHERE w.workflow_id = begun.workflow_id;
 
@@ -275,14 +278,18 @@ UPDATE workflows w
 -- name: rollouts.retry_failed
 -- other: an operator resumes the rollout; nodes that were given up as offline are retried too, but not those whose
 -- change was made and then did harm. A drained host may still be disabled, so it does not wait for those untried.
--- That resets its `tries`, so the canaries remember that their soak is over
+-- That resets its `tries`, so the canaries remember that their soak is over. `first_change_ms` is the start of the
+-- first attempt that may have changed the node: the watch after the retry looks for harm from then on
 WITH soaked AS (
   UPDATE workflows SET data = data || '{"soaked": true}'
    WHERE rollout_id = :rollout_id AND type = 'drain' AND state = 'succeeded' AND canary
      AND EXISTS (SELECT FROM workflows WHERE rollout_id = :rollout_id AND state = 'failed' AND NOT canary AND tries > 0))
 UPDATE workflows
    SET state = 'waiting', command_id = NULL, forgiven = false, reason = '', message = '', ended_at = NULL,
-       revision = :revision, tries = CASE WHEN type = 'drain' THEN 0 ELSE tries END, data = data - 'resumed_from'
+       revision = :revision, tries = CASE WHEN type = 'drain' THEN 0 ELSE tries END,
+       data = CASE WHEN agent_id IS NULL AND (command_id IS NOT NULL OR tries > 0 AND type = ANY (:reads_report::text[]))
+                        AND reason NOT IN ('away', 'not-taken', 'expired') AND NOT starts_with(reason, 'rejected-')
+                   THEN jsonb_build_object('first_change_ms', to_ms(started_at)) ELSE '{}' END || (data - 'resumed_from')
  WHERE rollout_id = :rollout_id AND state = 'failed' AND reason NOT IN ('cancelled', 'lost', 'unstable', 'unhealthy')
    AND superseded_by = '' AND NOT data @> '{"excluded": true}'
 RETURNING workflow_id;
