@@ -233,3 +233,19 @@ async def test_retries_do_not_outlast_the_watch_of_a_host_that_returned_after_it
         await report(shop, reason="pool-unreachable", web=FAILED, db=FAILED)
         await patching.work(after_s=200)
     assert (await patching.state(), await patching.scripts()) == ("halted", [])
+
+
+async def test_a_reboot_long_after_the_watch_does_not_reopen_it_for_vms_that_were_down_before(shop, patching):
+    await reboot(shop, "h1", "second")
+    await report(shop, reason="start-failed", web=FAILED, db=FAILED)
+    await shop.turn_to(shop.now_ms + 3_600_000)
+    await patching.begin_script(drain=False)
+    await patching.end_script("h1", 5)
+    await shop.ask("POST", f"{patching.path}/pause")
+    await shop.turn_to(shop.now_ms + 7_200_000)
+    await reboot(shop, "h1", "third")
+    await reconnect(shop)
+    await report(shop, boot_id="third", web=STARTING, db=STARTING)
+    await report(shop, boot_id="third", reason="start-failed", web=FAILED, db=FAILED)
+    await patching.work(after_s=31)
+    assert await patching.node() == "succeeded : "

@@ -76,7 +76,8 @@ watched_failures AS MATERIALIZED (
     LEFT JOIN LATERAL (
      -- The host's reboot since its change. Only the latest connect is stored, so `back_at` is capped by the time at
      -- which the host had to be back. Otherwise a host that keeps reconnecting would be awaited for ever.
-     SELECT s.boot_id, least(s.connected_at, greatest(w.ended_at, s.seen_before_boot + ms(:return_ms))) AS back_at
+     SELECT s.boot_id, least(s.connected_at, greatest(w.ended_at, s.seen_before_boot + ms(:return_ms))) AS back_at,
+            s.seen_before_boot <= w.watched_until AS is_watched
        FROM node_sessions s
       WHERE s.node_id = f.node_id AND s.seen_before_boot >= w.changed_at - ms(:hung_ms) LIMIT 1) reboot ON true
    -- The retry of a spec ends as `unchanged`, because the first attempt has published it.
@@ -88,7 +89,8 @@ watched_failures AS MATERIALIZED (
      AND (w.type = 'drain' AND :watch_ms::bigint > 0
           -- A VM that went down during the watch counts even if it is reported after the watch, or after the wait.
           OR f.down_since <= w.watched_until
-             AND f.since <= greatest(w.watched_until, reboot.back_at + ms(:hung_ms)) + ms(:hung_ms))
+             AND f.since <= ms(:hung_ms)
+                 + greatest(w.watched_until, CASE WHEN reboot.is_watched THEN reboot.back_at + ms(:hung_ms) END))
    GROUP BY w.workflow_id, f.node_id, w.changed_at, w.ended_at, reboot.boot_id, reboot.back_at, f.instance_id, is_awaited)
 SELECT w.workflow_id, w.node_id, to_ms(w.ended_at) AS ended_at_ms, to_ms(w.back_at) AS back_at_ms, i.instance_id, i.owner,
        w.is_awaited,
