@@ -33,8 +33,15 @@ AfterHarm: TypeAlias = Callable[[Transaction, StoredRollout, Sequence[str]], Awa
 """Gets the ids of the nodes that have just failed after their change, and returns what to append to their messages."""
 
 
-async def healthiest_first(transaction: Transaction, nodes: Sequence[ReadyNode]) -> list[ReadyNode]:
-    """Order the candidates for canaries. A node that is broken already cannot show that the change breaks it."""
+async def healthiest_first(
+    transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
+) -> list[ReadyNode]:
+    """Order the candidates for canaries. A node that is broken already cannot show that the change breaks it.
+
+    A spec keeps the order. The node that it has broken is judged again, so repeating it harms no further node.
+    """
+    if rollout.type in (WorkflowType.SPEC, WorkflowType.FOLLOW):
+        return list(nodes)
     node_ids = [node.subject for node in nodes]
     faults = await rollout_watch.count_faults(transaction, node_ids)
     # A disabled host raises no condition for its missing requirements.

@@ -367,7 +367,7 @@ class RolloutController:
         match pacing.decide(pace_of(rollout), progress, now_ms=rollout.now_ms):
             case StartNodes(count, canaries_only):
                 if canaries_only and not rollout.canaries_chosen:
-                    ready = await healthiest_first(transaction, ready)
+                    ready = await healthiest_first(transaction, rollout, ready)
                     canary_ids = [node.workflow_id for node in ready[: rollout.canaries]]
                     await rollouts.choose_canaries(transaction, rollout_id=rollout.rollout_id, workflow_ids=canary_ids)
                 candidates = ready[: progress.canaries_ready] if canaries_only else ready  # canaries sort first
