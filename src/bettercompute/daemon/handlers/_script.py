@@ -38,7 +38,9 @@ _VARIABLE_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
 class Script:
     """The handler for `script.run`, `script.user` and `script.root`."""
 
-    def __init__(self, kind: str, *, authority: Callable[[], CommandAuthority], root: Callable[[], HostRoot]) -> None:
+    def __init__(
+        self, kind: str, *, authority: Callable[[], CommandAuthority], root: Callable[[], HostRoot] = HostRoot.live
+    ) -> None:
         self.kind = kind
         self._authority = authority
         self._root = root

@@ -16,7 +16,7 @@ from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.kernel_text import MOUNTINFO, MountPoint, mount_points
 from bettercompute.pki.durable_files import LocalFiles, replace_file
 
-__all__ = ["MOUNT_FILE", "find_missing_mount"]
+__all__: list[str] = []
 
 # In the state folder. It holds `[instances] folder` and its mount point, separated by a NUL.
 MOUNT_FILE: Final = "instances-mount"
