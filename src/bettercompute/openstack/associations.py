@@ -95,10 +95,14 @@ async def relabel(cloud: Cloud, address: AddressShape, labels: Mapping[str, str]
     )
 
 
-async def list_waiting_names(cloud: Cloud, port_ids: Collection[str]) -> list[str]:
-    """Return the names of the floating IPs that a new server gets with these ports."""
+async def build_placement_fields(cloud: Cloud, port_ids: Collection[str]) -> Json:
+    """Return the order's fields that put a new server on a host which the floating IP of its ports reaches.
+
+    If several floating IPs wait at the ports, the server gets only one of them, and no host need reach them all.
+    """
     found = await list_floating_ips(cloud) if port_ids else []
-    return [address.name for address in found if _waits_at(address, port_ids)]
+    names = [address.name for address in found if _waits_at(address, port_ids)]
+    return {"for_addresses": names} if len(names) == 1 else {}
 
 
 async def sync_floating_ips_with_ports(

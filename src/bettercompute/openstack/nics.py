@@ -100,9 +100,7 @@ async def build_order_fields(
         nic_groups.append(None)  # the NIC in the shared network has no client-created port, and so no groups of its own
     firewalls = await _groups_for(cloud, groups, nic_groups)
     fields: Json = {"join": [join.request_item for join in joins], "private_only": private_only}
-    floating_ips = await associations.list_waiting_names(cloud, [nic.port for nic in wanted if nic.port])
-    if len(floating_ips) == 1:  # of several, the server gets only one, and no host need reach them all
-        fields["for_addresses"] = floating_ips
+    fields |= await associations.build_placement_fields(cloud, [nic.port for nic in wanted if nic.port])
     # Neutron closes a server without groups, whereas ours is open if it has no rule at all. So give it a harmless one.
     fields |= {"firewalls": firewalls} if firewalls else {"allow": ["icmp"]}
     return fields, {key: name for join in joins for key, name in join.labels.items()}

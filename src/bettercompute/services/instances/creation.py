@@ -209,8 +209,7 @@ async def create(
     resolved = replace(resolved, node_id=cluster_node_id or resolved.node_id)
     order = sales.with_extra_disk(order, plan)
     order, boot_volume = await ordered_volumes.check(asker, transaction, order, owner=owner, pool=resolved.pool)
-    source = await ordered_volumes.system_for(transaction, boot_volume, named=image) if boot_volume else image
-    image = source if isinstance(source, str) else source.image.name
+    source, image = await _choose_system_source(transaction, boot_volume, named=image)
     if private_only:
         _check_private_only(join, has_addresses=bool(chosen_addresses) or placing.network != networks.DEFAULT)
         resolved = replace(
@@ -485,6 +484,14 @@ async def _demand(
         if imports.is_unfinished(spec):
             needed = replace(needed, capabilities=(*needed.capabilities, capabilities.INSTANCE_POOL_IMPORT))
     return replace(needed, capabilities=(*needed.capabilities, *network_capabilities))
+
+
+async def _choose_system_source(
+    queries: Queries, boot_volume: Volume | None, *, named: str
+) -> tuple[str | BootedSystem, str]:
+    """Return the image's name or the boot volume's record that describes the system, and its image's name."""
+    source = await ordered_volumes.system_for(queries, boot_volume, named=named) if boot_volume else named
+    return source, source if isinstance(source, str) else source.image.name
 
 
 async def _find_system(
