@@ -108,3 +108,45 @@ async def test_an_order_for_the_address_of_another_customer_is_refused_like_one_
     for name in ("theirs", IP_OF["h1"], "nobodys"):
         request = {"name": "web", "image": "demo", "plan": "small", "for_addresses": [name]}
         assert "has no address" in await shop.refused("POST", "instances", request, who="acme")
+
+
+async def stopped_server(shop, node_id):
+    server = await shop.order("web", node_id=node_id)
+    await shop.ask("POST", f"instances/{server}/stop")
+    await shop.obeys(node_id)
+    return server
+
+
+def attachment(server, port):
+    return "POST", f"compute/servers/{server}/os-interface", {"interfaceAttachment": {"port_id": port}}
+
+
+async def test_a_port_is_attached_only_to_a_server_that_its_floating_ip_reaches(cloud, shop):
+    port = await port_with_floating_ip(cloud, shop, "h2")
+    server = await stopped_server(shop, "h1")
+    paths = (f"network/ports/{port}", "network/floatingips", f"compute/servers/{server}/os-interface")
+    before = [await cloud.ask("GET", path) for path in paths]
+    refusal = await cloud.refused(*attachment(server, port))
+    assert refusal.startswith(f"409 the server cannot get the port's floating IP {IP_OF['h2']}")
+    assert [await cloud.ask("GET", path) for path in paths] == before
+
+    await shop.ask("PATCH", "addresses/ip/labels", {"remove": ["openstack/port"]})
+    await cloud.ask(*attachment(server, port))
+
+
+async def test_an_attached_port_brings_its_floating_ip(cloud, shop):
+    port = await port_with_floating_ip(cloud, shop, "h1")
+    server = await stopped_server(shop, "h1")
+    await cloud.ask(*attachment(server, port))
+    assert (await shop.ask("GET", "addresses/ip"))["instance_id"] == server
+
+
+async def test_a_port_keeps_its_floating_ip_if_the_server_has_one_already(cloud, shop):
+    port = await port_with_floating_ip(cloud, shop, "h1")
+    server = await stopped_server(shop, "h1")
+    await shop.ask("POST", "networks", {"name": "anywhere", "ranges": ["203.0.113.8/29"]})
+    await shop.ask("POST", "addresses", {"name": "first", "owner": "acme", "network": "anywhere", "nat": True})
+    await shop.ask("POST", "addresses/first/assign", {"instance": server})
+    assert "only one" in await cloud.refused(*attachment(server, port))
+    assert (await shop.ask("GET", "addresses/first"))["instance_id"] == server
+    assert port in {one["port_id"] for one in (await cloud.ask("GET", "network/floatingips"))["floatingips"]}

@@ -105,6 +105,20 @@ async def build_placement_fields(cloud: Cloud, port_ids: Collection[str]) -> Jso
     return {"for_addresses": names} if len(names) == 1 else {}
 
 
+async def assign_floating_ip_of_port(cloud: Cloud, server: InstanceShape, port: Json) -> None:
+    """Give a server the floating IP of a port that it has just taken, if there is one, or refuse."""
+    for address in await list_floating_ips(cloud):
+        if not _waits_at(address, [port["id"]]):
+            continue
+        try:
+            check_port_has_default_route(server, port)
+            await _assign(cloud, address, server.instance_id)
+        except refusals.Refusal as refusal:
+            problem = f"the server cannot get the port's floating IP {address.address} ({refusal.message})"
+            fix = "create a server with this port, or disassociate the floating IP first"
+            raise refusals.Refusal(refusal.status, f"{problem}: {fix}", code=refusal.code) from None
+
+
 async def sync_floating_ips_with_ports(
     cloud: Cloud, server: InstanceShape, *, before: InstanceShape | None = None, detached: str = ""
 ) -> None:

@@ -139,12 +139,17 @@ async def attach_interface(body: _Attachment, cloud: Caller, server: Server) -> 
         if join.labels and refusal.status < HTTPStatus.INTERNAL_SERVER_ERROR:  # after a 5xx, it may have joined
             await cloud.api.send("PATCH", labels_path, {"remove": list(join.labels)})
         raise
-    await associations.sync_floating_ips_with_ports(cloud, joined, before=server)
     [port] = (
         candidate
         for candidate in port_views.list_server_ports(cloud, joined)
         if candidate["network_id"] == join.network.network_id
     )
+    # Only the native API knows whether an address suits a server, and the answer can depend on the new NIC.
+    try:
+        await associations.assign_floating_ip_of_port(cloud, joined, port)
+    except refusals.Refusal:
+        await detach_interface(port["id"], cloud, joined)
+        raise
     return {"interfaceAttachment": _as_nova_interface(port)}
 
 
