@@ -195,6 +195,37 @@ async def test_a_later_price_applies_to_an_existing_instance_from_then_on(shop, 
     assert "instances pay" not in (await doctor(shop)).sentence
 
 
+@pytest.mark.parametrize(
+    ("changes", "price"),
+    [
+        ([{"3070 Ti": None, "RTX 3070 Ti": "4"}], 4),
+        ([{"3070 Ti": None}, {"RTX 3070 Ti": "4"}], 4),
+        ([{"RTX 3070 Ti": "4"}, {"3070 Ti": None}, {"RTX 3070 Ti": None, TI: "5"}], 5),
+        ([{"3070 Ti": None}], 2),
+        ([{"3070 Ti": None, "GeForce RTX 3070": None}], 1),
+        ([{"3070 Ti": "4"}], 4),
+        ([{"L4": "9", "GeForce RTX 3070": "9"}], 3),
+    ],
+    ids=["renamed", "in two steps", "twice", "removed", "all removed", "raised", "other models"],
+)
+async def test_an_instance_that_is_billed_under_the_name_of_a_price_follows_its_model(shop, changes, price):
+    await sell(shop, TI, {"*": "1", "GeForce RTX 3070": "2", "3070 Ti": "3"})
+    await order(shop, "old", TI, listed=TI)
+    for change in changes:
+        await shop.ask("PATCH", "prices", {"gpus": change})
+    await order(shop, "new", TI, listed=TI)
+    assert await hourly(shop) == {"old": price, "new": price}
+    assert "instances pay" not in (await doctor(shop)).sentence
+
+
+async def test_an_instance_that_is_billed_under_its_vendor_does_not_follow_one_model(shop):
+    await sell(shop, "nvidia", {"*": "1"})
+    await order(shop, "old", "nvidia", listed="NVIDIA B200")
+    await shop.database.query("UPDATE allocation_devices SET model = 'NVIDIA B200'")  # as after a migration
+    await shop.ask("PATCH", "prices", {"gpus": {"B200": "9"}})
+    assert await hourly(shop) == {"old": 1}
+
+
 async def test_an_instance_returns_to_the_general_price(shop):
     await sell(shop, H100, {"*": "1"})
     await order(shop, "vm", "H100", listed=H100)

@@ -11,13 +11,17 @@ from collections.abc import Collection, Mapping
 
 from bettercompute.billing.tariff import GPU, PriceList, priced_models
 from bettercompute.capacity.gpus import closest_name, find_most_specific_name
-from bettercompute.protocol.gpu_models import current_name, names_of
+from bettercompute.protocol.gpu_models import current_name, is_unidentified, names_of
 
 __all__: list[str] = []
 
 
-def after_change(before: PriceList, prices: Mapping[str, int], *, in_use: Collection[str]) -> dict[str, str]:
+def after_change(
+    before: PriceList, prices: Mapping[str, int], *, in_use: Collection[str], billed_gpus: Mapping[str, Collection[str]]
+) -> dict[str, str]:
     """Return `gpu_price_names` for the list that replaces `before`. `in_use` are the listed and the billed names.
+
+    `billed_gpus` maps each name that instances are billed under to the models of their GPUs.
 
     If the change affects a model, all its meters pay what a new order pays. Other meters keep their price, even one
     that an earlier release has given them.
@@ -27,11 +31,32 @@ def after_change(before: PriceList, prices: Mapping[str, int], *, in_use: Collec
     for model in _models_of({*in_use, *price_names}):
         if _is_affected(model, before=before.prices, after=prices):
             price_names |= dict.fromkeys(names_of(model), closest_name(model, priced_names) or "")
+    for name, models in billed_gpus.items():
+        is_affected = any(_is_affected(model, before=before.prices, after=prices) for model in (name, *models))
+        if is_affected and _is_borrowed_name(name, models):
+            price_names[name] = _cheapest_price_name(models, prices)
     return {
         name: price_name
         for name, price_name in price_names.items()
         if price_name in priced_names and not _is_priced_former_name(name, priced_names)
     }
+
+
+def _is_borrowed_name(name: str, models: Collection[str]) -> bool:
+    """Return whether meters have a price's name, such as `3070 Ti`, and none of their model's own names.
+
+    `gpu_model_name_for_meter` chooses that if the model's names would all find another price. Such a name has too few
+    words to find the model's later prices. A vendor's name from 0.5.0 is not borrowed: it stands for any model.
+    """
+    return not is_unidentified(name) and all(
+        name not in names_of(model) and closest_name(model, [name]) for model in models
+    )
+
+
+def _cheapest_price_name(models: Collection[str], prices: Mapping[str, int]) -> str:
+    """Return the name of these models' price. Meters of one name share a price, so nobody pays for a dearer model."""
+    price_names = {closest_name(current_name(model), priced_models(prices)) for model in models}
+    return min(sorted(filter(None, price_names)), key=lambda name: prices[GPU + name], default="")
 
 
 def _models_of(names: Collection[str]) -> list[str]:

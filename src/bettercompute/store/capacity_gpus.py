@@ -184,6 +184,11 @@ async def billed_models(queries: Queries) -> set[str]:
     return {row["item"] for row in await queries.fetch("capacity_gpus.billed_models")}
 
 
+async def models_by_billed_name(queries: Queries) -> dict[str, list[str]]:
+    """Return, for each name of `billed_models`, the models of the GPUs that its instances have."""
+    return {row["item"]: row["models"] for row in await queries.fetch("capacity_gpus.models_by_billed_name")}
+
+
 async def list_model_names_in_use(queries: Queries) -> set[str]:
     """Return the model names that nodes list, that instances are billed under, or that bookings have."""
     booked = {row["model"] for row in await queries.fetch("capacity_gpus.booked_models")}

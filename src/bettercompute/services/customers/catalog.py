@@ -7,7 +7,7 @@ pooled traffic, a customer's instances share their traffic allowances. Older ver
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import Any, Final
 
@@ -193,8 +193,7 @@ async def set_prices(
         details["since"] = rfc3339(since_ms)
         await context.record(transaction, actor=asked_by, action="prices.set", target="prices/past", details=details)
     elif after != before:
-        gpu_names = await capacity_gpus.list_model_names_in_use(transaction)
-        new_list = _changed_list(former_list, asked, gpu_names=gpu_names)
+        [new_list] = await _changed_lists(transaction, [former_list], asked)
         await catalog.put_prices(transaction, new_list.prices, gpu_price_names=new_list.gpu_price_names)
     changed = differences(
         {key: format_amount(price) for key, price in before.items()} | {"currency": former_currency},
@@ -210,15 +209,22 @@ async def _backdate(transaction: Transaction, changes: Mapping[str, int | None],
     lists = await catalog.price_lists(transaction)
     list_then = Tariff((), lists).list_at(since_ms)._replace(since_ms=since_ms)
     later_lists = [price_list for price_list in lists if price_list.since_ms > since_ms]
-    gpu_names = await capacity_gpus.list_model_names_in_use(transaction)
-    for price_list in (list_then, *later_lists):
-        await catalog.put_past_prices(transaction, _changed_list(price_list, changes, gpu_names=gpu_names))
+    for price_list in await _changed_lists(transaction, [list_then, *later_lists], changes):
+        await catalog.put_past_prices(transaction, price_list)
 
 
-def _changed_list(before: PriceList, changes: Mapping[str, int | None], *, gpu_names: Collection[str]) -> PriceList:
-    """Return a price list with some prices changed, also for the GPUs that are billed under `gpu_names`."""
-    merged = _merge_prices(before.prices, changes)
-    return PriceList(before.since_ms, merged, gpu_price_names.after_change(before, merged, in_use=gpu_names))
+async def _changed_lists(
+    transaction: Transaction, lists: Sequence[PriceList], changes: Mapping[str, int | None]
+) -> list[PriceList]:
+    """Return price lists with some prices changed, also for the GPUs that are sold already."""
+    in_use = await capacity_gpus.list_model_names_in_use(transaction)
+    billed_gpus = await capacity_gpus.models_by_billed_name(transaction)
+    changed = []
+    for before in lists:
+        merged = _merge_prices(before.prices, changes)
+        price_names = gpu_price_names.after_change(before, merged, in_use=in_use, billed_gpus=billed_gpus)
+        changed.append(PriceList(before.since_ms, merged, price_names))
+    return changed
 
 
 def _merge_prices(before: Mapping[str, int], changes: Mapping[str, int | None]) -> dict[str, int]:

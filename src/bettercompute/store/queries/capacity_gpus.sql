@@ -115,6 +115,14 @@ SELECT room FROM capacity WHERE room IS NOT NULL;
 -- other: read; a plan includes its GPUs
 SELECT DISTINCT item FROM intervals WHERE until IS NULL AND kind = 'gpu' AND plan_version = 0;
 
+-- name: capacity_gpus.models_by_billed_name
+-- other: read
+SELECT m.item, array_agg(DISTINCT d.model) AS models
+  FROM intervals m JOIN instances i ON i.instance_id = m.resource_id
+  JOIN allocation_devices d ON d.allocation_id = i.allocation_id
+ WHERE m.until IS NULL AND m.kind = 'gpu' AND m.plan_version = 0
+ GROUP BY m.item;
+
 -- name: capacity_gpus.booked_models
 -- other: read
 SELECT DISTINCT model FROM bookings WHERE ends_at > compute_now();
