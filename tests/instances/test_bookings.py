@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from bettercompute.capacity.deliveries import sums_of
 from bettercompute.controllers.retention import DAY_MS, RetentionController
 from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.devices.files import CAPABILITIES
@@ -274,6 +275,90 @@ async def test_another_model_puts_the_booking_of_a_node_that_was_never_lost_at_r
     booking = await fleet.book(in_hours=2)
     await install(fleet, model="NVIDIA L4")
     assert "at risk: device-missing" in await fleet.events(booking)
+
+
+async def delivered_gpu_hours(fleet, booking):
+    found = await fleet.get(booking)
+    sums = [sums_of(one.delivery, one.devices, until_ms=found.now_ms) for one in found.allocations]
+    return round(sum(one.delivered_ms for one in sums) / HOUR_MS)
+
+
+async def report_model(fleet, model, *, count=8, has_driver=True):
+    """Let g1 report another name for some GPUs, and keep its records."""
+    body = fleet.nodes["g1"].statement()
+    for device in body.room.devices[:count]:
+        device.model, device.uuid = model, device.uuid if has_driver else ""
+    await fleet.signs(body)
+
+
+async def test_a_booking_waits_unbilled_on_another_model_until_its_own_is_back(fleet):
+    await fleet.add("g1")
+    booking = await fleet.book(in_hours=1, hours=9)
+    await install(fleet, model="NVIDIA L4")
+    await fleet.later(2 * HOUR_MS)
+    await fleet.becomes(booking, "waiting", "device-missing")
+    assert await delivered_gpu_hours(fleet, booking) == 0
+    await install(fleet)
+    await fleet.becomes(booking, "active")
+
+
+async def test_a_running_booking_is_not_billed_for_another_model_until_its_repair(fleet):
+    await fleet.add("g1")
+    booking = await fleet.becomes(await fleet.book(hours=9), "active")
+    await fleet.later(HOUR_MS)
+    await install(fleet, model="NVIDIA L4")
+    await fleet.becomes(booking, "active")
+    await fleet.later(2 * HOUR_MS)
+    assert await delivered_gpu_hours(fleet, booking) == 8
+    await fleet.add("g2")
+    await fleet.ask(lifecycle.repair, booking.booking_id)
+    await fleet.until(lambda: len(fleet.nodes["g2"].signed.assignments))
+    assert (await fleet.becomes(booking, "active")).node_ids[-1] == "g2"
+    await fleet.later(HOUR_MS)
+    assert await delivered_gpu_hours(fleet, booking) == 16
+
+
+@pytest.mark.parametrize(
+    ("model", "options", "billed_gpus"),
+    [
+        ("NVIDIA L4", {}, 0),
+        ("NVIDIA L4", {"count": 1}, 7),
+        ("NVIDIA L4", {"has_driver": False}, 0),
+        ("nvidia 10de:2330", {"has_driver": False}, 8),
+        ("GH100 [H100 SXM5 80GB]", {"has_driver": False}, 8),
+    ],
+    ids=["all", "one", "without its driver", "unnamed", "alias"],
+)
+async def test_only_the_time_of_a_gpu_of_another_model_is_not_billed(fleet, model, options, billed_gpus):
+    node = await fleet.add("g1")
+    booking = await fleet.becomes(await fleet.book(hours=9), "active")
+    for _ in range(2):
+        await report_model(fleet, model, **options)
+        await fleet.later(HOUR_MS)
+        assert ("at risk: device-missing" in await fleet.events(booking)) == (billed_gpus < 8)
+        await fleet.signs(node.statement())
+        await fleet.later(HOUR_MS)
+    assert await delivered_gpu_hours(fleet, booking) == 2 * (billed_gpus + 8)
+
+
+async def test_a_rare_gpu_that_its_driver_renames_is_billed_and_only_at_risk(fleet):
+    await fleet.add("g1")
+    await report_model(fleet, "Graphics Device")
+    booking = await fleet.becomes(await fleet.book(hours=9), "active")
+    await report_model(fleet, "NVIDIA Graphics Device")
+    await fleet.later(HOUR_MS)
+    assert await delivered_gpu_hours(fleet, booking) == 8
+    assert "at risk: device-missing" in await fleet.events(booking)
+
+
+async def test_a_whole_node_with_two_models_is_billed_in_full(fleet):
+    await fleet.add("g1")
+    await report_model(fleet, "NVIDIA L4", count=1)
+    booking = await fleet.book(gpus=7, hours=9, binding="node")
+    await fleet.becomes(booking, "active")
+    await report_model(fleet, "NVIDIA L4", count=1)
+    await fleet.later(HOUR_MS)
+    assert await delivered_gpu_hours(fleet, booking) == 8
 
 
 async def test_a_daemon_that_is_downgraded_or_upgraded_in_the_middle_of_a_booking(fleet):

@@ -34,7 +34,7 @@ from bettercompute.capacity.booking_states import (
     State,
 )
 from bettercompute.capacity.calendar import YEARS_AHEAD_MAX, is_cluster_of
-from bettercompute.capacity.deliveries import Outage
+from bettercompute.capacity.deliveries import OTHER_MODEL, Outage
 from bettercompute.capacity.room import SIZE_BYTES_MAX
 from bettercompute.errors import Refused
 from bettercompute.pki.attestation import AHEAD_MAX_MS
@@ -248,7 +248,8 @@ def advance(node: Node, reading: Reading) -> list[Allocation]:
         if allocation.stage is State.BOOKED and allocation.starts_at_ms <= node.now_ms:
             result[position] = _begin(allocation, node, holders, is_reading_complete=reading.complete)
             holders |= dict.fromkeys(result[position].held, result[position])
-    return [_with_reason_and_risk(_track_offline_time(allocation, node), node, holders) for allocation in result]
+    result = [_track_other_models(_track_offline_time(allocation, node), node) for allocation in result]
+    return [_with_reason_and_risk(allocation, node, holders) for allocation in result]
 
 
 def compose(node: Node, allocations: Iterable[Allocation]) -> messages.DevicesSection:
@@ -346,6 +347,27 @@ def _has_other_model(allocation: Allocation, node: Node) -> bool:
     return bool(allocation.model and models) and gpu_models.current_name(allocation.model) not in models
 
 
+def _swapped_gpus(allocation: Allocation, node: Node) -> dict[str, str]:
+    """Return the model of each booked device that is certainly not of the booked model."""
+    booked = gpu_models.current_name(allocation.model)
+    if not booked:
+        return {}
+    devices = [device for device in node.devices if device.device_id in allocation.devices]
+    # A binding takes all GPUs of its node, which may have been of several models from the start.
+    if allocation.binding and any(device.model == booked for device in devices):
+        return {}
+    return {
+        device.device_id: device.model
+        for device in devices
+        if device.model != booked and _is_comparable(device, booked_model=booked)
+    }
+
+
+def _is_comparable(device: messages.HostDevice, *, booked_model: str) -> bool:
+    """Return whether another name proves another model. A rare GPU's name changes with its driver, or without one."""
+    return gpu_models.is_known(booked_model) and (bool(device.uuid) or gpu_models.is_known(device.model))
+
+
 def found_again(one: Allocation) -> Allocation:
     """Undo `lost`, because the node has signed another report."""
     if one.risk != HOST_LOST:
@@ -421,20 +443,26 @@ def _with_delivery(allocation: Allocation, status: messages.AssignmentStatus, no
         since_ms = max(min(status.handed_over_at_ms or node.now_ms, node.now_ms), allocation.starts_at_ms)
     reported_outages = (Outage(outage.device_id, outage.from_ms, outage.until_ms) for outage in status.outages)
     outages = tuple(outage for outage in reported_outages if outage.device_id in allocation.devices)
+    other_models = [outage for outage in allocation.outages if outage.is_other_model]
+    reported_before = [outage for outage in allocation.outages if outage.device_id and not outage.is_other_model]
     # Keep the finished outages, in case the node has lost its records and reports none.
-    finished_outages = tuple(outage for outage in allocation.outages if outage.device_id and outage.until_ms)
+    finished_outages = tuple(outage for outage in reported_before if outage.until_ms)
     offline = [outage for outage in allocation.outages if not outage.device_id]
     if _has_current_report(node):
         offline = [kept for outage in offline if (kept := _after_return(outage, status, since_ms=since_ms or 0))]
-    # A reinstalled node does not know the outages from before its downtime.
-    down_since_ms = max((outage.from_ms for outage in offline), default=0)
-    forgotten = [
-        outage._replace(until_ms=outage.until_ms or down_since_ms)
-        for outage in allocation.outages
-        if outage.device_id and outage.from_ms < down_since_ms and outage not in outages
-    ]
-    merged = dict.fromkeys((*forgotten, *(outages or finished_outages), *offline))
+    forgotten = _outages_before_downtime([outage for outage in reported_before if outage not in outages], offline)
+    merged = dict.fromkeys((*forgotten, *(outages or finished_outages), *offline, *other_models))
     return replace(allocation, handed_over_at_ms=since_ms, outages=tuple(merged))
+
+
+def _outages_before_downtime(unreported: Sequence[Outage], offline: Sequence[Outage]) -> list[Outage]:
+    """Return the outages from before a node's downtime, which a reinstalled node does not know. Open ones end then."""
+    down_since_ms = max((outage.from_ms for outage in offline), default=0)
+    return [
+        outage._replace(until_ms=outage.until_ms or down_since_ms)
+        for outage in unreported
+        if outage.from_ms < down_since_ms
+    ]
 
 
 def _after_return(offline: Outage, status: messages.AssignmentStatus, *, since_ms: int) -> Outage | None:
@@ -460,6 +488,25 @@ def _track_offline_time(allocation: Allocation, node: Node) -> Allocation:
     if node.is_old and _has_current_report(node):  # a downgraded daemon will never report a status
         return replace(allocation, outages=tuple(outage for outage in allocation.outages if not _is_offline(outage)))
     return allocation
+
+
+def _track_other_models(allocation: Allocation, node: Node) -> Allocation:
+    """Count a GPU as not delivered while it is of another model. The node cannot, as it is not told the booked one."""
+    if allocation.stage is not State.ACTIVE:
+        return allocation
+    swapped = _swapped_gpus(allocation, node).keys()
+    ongoing = [outage for outage in allocation.outages if outage.is_other_model and not outage.until_ms]
+    ended = [outage for outage in ongoing if outage.affected_id in _named_gpus(allocation, node) - swapped]
+    outages = [outage._replace(until_ms=node.now_ms) if outage in ended else outage for outage in allocation.outages]
+    new_ids = sorted(swapped - {outage.affected_id for outage in ongoing})
+    outages += [Outage(OTHER_MODEL + device_id, node.now_ms) for device_id in new_ids]
+    return replace(allocation, outages=tuple(outages))
+
+
+def _named_gpus(allocation: Allocation, node: Node) -> set[str]:
+    """Return the devices of which the node's list shows whether they are of the booked model."""
+    booked = gpu_models.current_name(allocation.model)
+    return {device.device_id for device in node.devices if _is_comparable(device, booked_model=booked)}
 
 
 def _is_offline(outage: Outage) -> bool:
@@ -629,6 +676,10 @@ def _begin(
         faulty_id, fault = found
         message = printable(f"GPU {faulty_id} of {node.node_id} is out of service: {fault.message}")
         return replace(allocation, reason=DEVICE_FAULT, message=message)
+    if swapped := _swapped_gpus(allocation, node):
+        device_id, model = min(swapped.items())
+        message = printable(f"GPU {device_id} of {node.node_id} is now {model}, and {allocation.model} was booked")
+        return replace(allocation, reason=DEVICE_MISSING, message=message)
     # A device is taken if somebody holds the device itself, the GPU that it is a MIG part of, or one of its parts.
     # `holders_of_parts` is keyed by the id of the parent GPU.
     holders_of_parts = {holder.devices[device_id]: holder for device_id, holder in holders.items()}
@@ -725,7 +776,7 @@ def _risk(allocation: Allocation, node: Node, obstacle: str, holders: Mapping[st
         return DEVICE_MISSING
     if fault_risk:
         return fault_risk
-    if _has_other_model(allocation, node):
+    if _has_other_model(allocation, node) or _swapped_gpus(allocation, node):
         return DEVICE_MISSING
     if allocation.binding == KUBERNETES and node.room is not None and not is_cluster_of(node.room, allocation.owner):
         return OTHER_CLUSTER

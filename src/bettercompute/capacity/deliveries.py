@@ -12,6 +12,11 @@ from typing import Final, NamedTuple
 __all__ = ["DAY_MS", "Delivery", "Outage", "Sums", "add_by_day", "sums_of"]
 
 DAY_MS: Final = 86_400_000
+OTHER_MODEL: Final = "other model at "
+"""Precedes the device id in an outage that only the control plane knows of: the GPU there is not of the booked model.
+
+It is not a field of `Outage`, because a server of the previous release must still read the stored outages.
+"""
 
 
 class Outage(NamedTuple):
@@ -22,6 +27,16 @@ class Outage(NamedTuple):
     from_ms: int
     until_ms: int = 0
     """0: it is ongoing."""
+
+    @property
+    def is_other_model(self) -> bool:
+        """Return whether the node had another model in the device's place."""
+        return self.device_id.startswith(OTHER_MODEL)
+
+    @property
+    def affected_id(self) -> str:
+        """Return the id of its device, without `OTHER_MODEL`. Empty: all devices."""
+        return self.device_id.removeprefix(OTHER_MODEL)
 
 
 class Delivery(NamedTuple):
@@ -51,7 +66,7 @@ def sums_of(delivery: Delivery, device_ids: Iterable[str], *, from_ms: int = 0, 
     booked_ms = delivered_ms = 0
     for device_id in device_ids:
         booked_ms += max(until_ms - from_ms, 0)
-        outages = [outage for outage in delivery.outages if outage.device_id in {"", device_id}]
+        outages = [outage for outage in delivery.outages if outage.affected_id in {"", device_id}]
         # Add up the gaps between the device's outages, which may overlap. Time before `at_ms` is accounted for.
         at_ms = begin_ms
         for start_ms, end_ms in sorted((outage.from_ms, outage.until_ms) for outage in outages):
