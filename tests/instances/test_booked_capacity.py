@@ -143,3 +143,58 @@ async def test_a_vm_that_never_got_its_gpus_is_billed_from_the_end_of_its_bookin
     await site.later(3 * DAY_MS)
     await site.obey()
     assert (await site.left(also_ended=False))["billed"] == ["train"]
+
+
+@pytest.fixture
+async def one_node(shop, site):
+    await shop.ask("POST", "capacity/disable", {"node_ids": ["h2"]})
+    return site
+
+
+WHOLE, MEDIUM = {"binding": "node"}, {"memory_bytes": 22 * GIB}
+
+
+@pytest.mark.parametrize(
+    ("earlier", "last"),
+    [([WHOLE], WHOLE), ([{}], WHOLE), ([WHOLE], {}), ([LARGE], LARGE), ([MEDIUM, MEDIUM], MEDIUM)],
+    ids=["both whole", "whole", "beside a whole one", "large", "one too many"],
+)
+async def test_the_last_node_takes_a_booking_that_excludes_a_vm_with_a_warning(shop, one_node, earlier, last):
+    for day, fields in enumerate(earlier):
+        await book(one_node, in_days=2 * day, **fields)
+    request = {"gpus": 2, "starts_at": rfc3339(shop.now_ms + 9 * DAY_MS), "duration_ms": DAY_MS, **last}
+    for path in ("capacity/preview", "bookings"):
+        [warning] = (await shop.ask("POST", path, request))["warnings"]
+        assert "on h1" in warning
+
+
+async def test_a_customer_is_not_told_of_the_bookings_of_others(shop, one_node):
+    await book(one_node, owner="zeta", **WHOLE)
+    request = {"gpus": 1, "starts_at": rfc3339(shop.now_ms + 2 * DAY_MS), "duration_ms": DAY_MS}
+    assert not (await shop.ask("POST", "bookings", request, who="acme"))["warnings"]
+
+
+async def test_the_preview_warns_of_a_named_node_on_which_a_vm_would_be_refused(shop, site):
+    await book(site, in_days=2, node_ids=["h1"])
+    request = {"gpus": 2, "duration_ms": DAY_MS, **WHOLE}
+    [warning] = (await shop.ask("POST", "capacity/preview", request | {"node_ids": ["h1"]}))["warnings"]
+    assert "on h1" in warning
+    assert not (await shop.ask("POST", "capacity/preview", request))["warnings"]
+
+
+@pytest.mark.parametrize("fields", [{}, MEDIUM], ids=["only GPUs", "with memory"])
+async def test_bookings_whose_vms_fit_together_share_a_node(one_node, fields):
+    bookings = [await book(one_node, in_days=day, gpus=4, **fields) for day in (0, 1)]
+    for name, booking in zip(("one", "other"), bookings, strict=True):
+        await create(one_node, booking, name, **MEDIUM)
+
+
+async def test_a_booking_and_its_vm_count_once_against_a_later_booking(one_node):
+    await create(one_node, await book(one_node, **LARGE), **LARGE)
+    await create(one_node, await book(one_node, in_days=2, **MEDIUM), "later", **MEDIUM)
+
+
+async def test_a_node_can_be_booked_again_before_it_has_confirmed_the_end(shop, one_node):
+    booking = await book(one_node, **WHOLE, **LARGE)
+    await shop.ask("POST", f"bookings/{booking['booking_id']}/end")
+    await book(one_node, **WHOLE, **LARGE)

@@ -333,7 +333,8 @@ def _booking_shape(
     allocation_sums = (
         sums_of(allocation.delivery, allocation.devices, until_ms=booking.now_ms) for allocation in booking.allocations
     )
-    has_ended = booking.state is State.ENDED
+    warnings = locations.list_location_warnings(node_locations, names_fabrics=is_provider)
+    warnings += booking.vm_warnings if is_provider else ()
     return BookingShape(
         **{name: getattr(booking, name) for name in copied_fields},
         **_seconds_fields(reduce(Sums.plus, allocation_sums, Sums())),
@@ -351,7 +352,7 @@ def _booking_shape(
         created_at=rfc3339(booking.created_at_ms),
         created_by=booking.created_by if is_provider else None,
         sites=sorted({location.site for location in node_locations}),
-        warnings=[] if has_ended else locations.list_location_warnings(node_locations, names_fabrics=is_provider),
+        warnings=[] if booking.state is State.ENDED else warnings,
         allocations=[
             _allocation_shape(
                 allocation,
@@ -396,7 +397,7 @@ def _allocation_shape(
         handed_over_at=rfc3339(allocation.delivery.handed_over_ms),
         outages=[
             OutageShape(
-                device_id=outage.device_id or None,
+                device_id=outage.affected_id or None,
                 since=rfc3339(outage.from_ms),
                 until=rfc3339(outage.until_ms or None),
             )

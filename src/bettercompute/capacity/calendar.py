@@ -34,6 +34,7 @@ from bettercompute.protocol.limits import MAX_DEVICES
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.text.quantities import format_size
 from bettercompute.text.quoting import shown
+from bettercompute.vms import lacks
 
 __all__ = [
     "CLEANING_MS",
@@ -160,12 +161,15 @@ class Hold(NamedTuple):
     whole_node: bool = False
 
 
-class LargestBooking(NamedTuple):
-    """The most that any one booking of a node takes, at any time."""
+class BookedTotals(NamedTuple):
+    """What the current and future bookings of a node take together, whatever their times."""
 
     vcpus: int = 0
     memory_bytes: int = 0
     whole_node: bool = False
+    """One of them has the binding `node`."""
+    takes_vms: bool = False
+    """One of them can have a VM, which a booking with the binding `kubernetes` cannot."""
 
 
 class Pick(NamedTuple):
@@ -214,8 +218,11 @@ class BookingOutcome:
 
     @property
     def warnings(self) -> list[str]:
-        """Return a sentence if the chosen nodes are not in one site and one fabric."""
-        return locations.list_location_warnings([pick.location for pick in self.chosen])
+        """Return a sentence if the chosen nodes are not in one site and one fabric, and one if they exclude a VM."""
+        return [
+            *locations.list_location_warnings([pick.location for pick in self.chosen]),
+            *list_vm_warnings([pick.node_id for pick in self.chosen if pick.excludes_vms]),
+        ]
 
     @property
     def text(self) -> str:
@@ -390,11 +397,14 @@ def choose(
     hosts: Iterable[Host],
     holds: Mapping[str, Sequence[Hold]],
     demand: BookingDemand,
-    largest: Mapping[str, LargestBooking] | None = None,
+    totals: Mapping[str, BookedTotals] | None = None,
 ) -> BookingOutcome:
     """Choose a booking's nodes among the hosts in the caller's scope.
 
     `holds` maps node ids to their holds, and must include all holds that overlap the demand's time.
+
+    A node on which a booking's VM would be refused comes last, but is not ruled out: the bookings may run containers,
+    which need capacity only for their own time.
 
     Raises:
         Refused: BAD_REQUEST for a model or a site that none of the hosts has.
@@ -412,7 +422,7 @@ def choose(
         if isinstance(picks_or_reason, str):
             against.setdefault(picks_or_reason, []).append(host)
         else:
-            excludes_vms = _excludes_vms(host, (largest or {}).get(host.node_id, LargestBooking()), demand)
+            excludes_vms = _excludes_vms(host, (totals or {}).get(host.node_id), demand)
             for pick in picks_or_reason:
                 picks.setdefault(pick.model, []).append(pick._replace(excludes_vms=excludes_vms))
     picks_per_model = [picks[model] for model in sorted(picks)]
@@ -424,17 +434,38 @@ def choose(
     return BookingOutcome(demand=demand, models=models, chosen=chosen, fits=fits, against=against)
 
 
-def _excludes_vms(host: Host, largest: LargestBooking, demand: BookingDemand) -> bool:
-    """Return whether this booking and another one of the host could not both have a VM of their size.
+def list_vm_warnings(node_ids: Sequence[str]) -> list[str]:
+    """Return a sentence if there are nodes on which a booking and those of other times cannot each have a VM."""
+    if not node_ids:
+        return []
+    problem = f"on {', '.join(node_ids)}, this booking and those of other times cannot all have a VM"
+    return [f"{problem}: if they need VMs, book other nodes, or move one with `better-compute bookings repair`"]
 
-    Their times do not matter: a VM has no end date, so it must fit beside all other bookings of its host.
+
+def _excludes_vms(host: Host, others: BookedTotals | None, demand: BookingDemand) -> bool:
+    """Return whether this booking and the host's others could not each have a VM of their size.
+
+    Their times do not matter: a VM has no end date, so it must fit beside all other bookings of its host, and beside
+    their VMs.
     """
-    if not host.bookings:
+    if others is None:
         return False
     needed = demand.on(host.node_id)
     vcpus, memory_bytes = _capacity_for_bookings(host)
-    is_too_small = needed.vcpus + largest.vcpus > vcpus or needed.memory_bytes + largest.memory_bytes > memory_bytes
-    return bool(demand.binding) or largest.whole_node or is_too_small
+    lacks_vcpus = needed.vcpus > max(vcpus - others.vcpus, 0)
+    lacks_memory = needed.memory_bytes > max(memory_bytes - others.memory_bytes, 0)
+    is_too_small = lacks_vcpus or lacks_memory
+    blocks_own_vm = demand.binding != KUBERNETES and (others.whole_node or is_too_small)
+    blocks_other_vm = others.takes_vms and (demand.binding == WHOLE_NODE or is_too_small)
+    return (blocks_own_vm or blocks_other_vm) and _runs_gpu_vms(host)
+
+
+def _runs_gpu_vms(host: Host) -> bool:
+    """Return whether the host is prepared to pass a GPU to a VM."""
+    if not host.room.runtimes or any(lack.closes == lacks.GPUS for lack in host.room.lacks):
+        return False
+    whole_gpus = [device for device in host.devices if not device.parent_id]
+    return bool(topology.passable(whole_gpus, among=host.devices))
 
 
 def models_by_site(hosts: Iterable[Host]) -> dict[str, list[str]]:

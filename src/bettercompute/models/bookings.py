@@ -199,7 +199,10 @@ class BookingShape(Model):
     sites: list[str] = Field(default_factory=list)
     """The sites of its nodes. There is one, unless `warnings` says otherwise."""
     warnings: list[str] = Field(default_factory=list)
-    """A warning if its nodes span several sites or fabrics (GPU interconnects). Empty once it has ended."""
+    """A warning if its nodes span several sites or fabrics (GPU interconnects). Empty once it has ended.
+
+    The answer to its creation also warns an operator if it and bookings of other times cannot each have a VM.
+    """
 
 
 class BookingSiteShape(Model):

@@ -98,6 +98,8 @@ class Booking:
     booked_from_ms: int = 0
     booked_until_ms: int = 0
     """Its times before it was cancelled or ended early."""
+    vm_warnings: Sequence[str] = ()
+    """Whether it and other bookings exclude each other's VMs. Only its creation fills this in."""
 
     @property
     def node_ids(self) -> list[str]:
@@ -158,7 +160,7 @@ async def get_many(queries: Queries, booking_ids: Collection[str]) -> list[Booki
     allocations = defaultdict(list)
     for row in await queries.fetch("bookings.allocations", allocation_ids=[], booking_ids=list(booking_ids)):
         allocations[row["booking_id"]].append(_allocation(row))
-    names = Booking.__dataclass_fields__.keys() - {"state", "allocations"}
+    names = Booking.__dataclass_fields__.keys() - {"state", "allocations", "vm_warnings"}
     return [
         Booking(
             state=State(row["state"]), allocations=allocations[row["booking_id"]], **{name: row[name] for name in names}

@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from bettercompute.capacity.calendar import LargestBooking
+from bettercompute.capacity.calendar import BookedTotals
 from bettercompute.capacity.room import (
     CAPACITY_SHORT,
     DEFAULT_TERMS,
@@ -279,10 +279,10 @@ async def peak_of_other_bookings(queries: Queries, *, node_id: str, booking_id: 
     return Amounts() if row is None else Amounts(row["vcpus"], row["memory_bytes"])
 
 
-async def largest_bookings(queries: Queries, *, node_ids: Sequence[str]) -> dict[str, LargestBooking]:
-    """Return the most that any one booking takes, for the nodes whose bookings take more than GPUs."""
-    rows = await queries.fetch("capacity.largest_bookings", node_ids=list(node_ids)) if node_ids else []
-    return {row["node_id"]: LargestBooking(row["vcpus"], row["memory_bytes"], row["whole_node"]) for row in rows}
+async def booked_totals(queries: Queries, *, node_ids: Sequence[str]) -> dict[str, BookedTotals]:
+    """Return what each node's current and future bookings take together."""
+    rows = await queries.fetch("capacity.booked_totals", node_ids=list(node_ids)) if node_ids else []
+    return {row["node_id"]: BookedTotals(*(row[name] for name in BookedTotals._fields)) for row in rows}
 
 
 async def _add_pinned_cpus_and_huge_pages(queries: Queries, by_node: Mapping[str, Host]) -> None:

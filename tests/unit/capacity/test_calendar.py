@@ -12,6 +12,7 @@ from bettercompute.capacity.placement import Demand
 from bettercompute.capacity.room import Amounts, Host, Terms
 from bettercompute.errors import Refused
 from bettercompute.protocol import capabilities, messages
+from bettercompute.vms import lacks
 
 GIB = 1 << 30
 H100 = "NVIDIA H100 80GB HBM3"
@@ -237,3 +238,29 @@ def test_a_length_from_now_ends_on_a_whole_second_and_is_offered_whole():
 def test_a_repair_is_told_of_no_other_time():
     refused = choose([host("a")], {"a": [hold(0, 5, "g0")]}, gpus=8, is_repair=True)
     assert refused.advice.startswith("a repair needs capacity until the booking ends at ")
+
+
+def has_no_runtime(node):
+    node.room.ClearField("runtimes")
+
+
+def has_no_iommu(node):
+    node.room.lacks.add(reason="no-iommu", closes=lacks.GPUS)
+
+
+@pytest.mark.parametrize("change", [has_no_runtime, has_no_iommu])
+def test_whole_bookings_follow_each_other_without_a_warning_on_a_node_that_runs_no_gpu_vms(change):
+    node, totals = host("n"), {"n": calendar.BookedTotals(whole_node=True, takes_vms=True)}
+    whole = calendar.BookingDemand(gpus=1, starts_at_ms=0, ends_at_ms=1, binding="node")
+    assert calendar.choose([node], {}, whole, totals).warnings
+    change(node)
+    outcome = calendar.choose([node], {}, whole, totals)
+    assert outcome.chosen
+    assert not outcome.warnings
+
+
+@pytest.mark.parametrize("takes_vms", [False, True])
+def test_kubernetes_bookings_share_memory_with_each_other_but_not_with_a_vm(takes_vms):
+    totals = {"n": calendar.BookedTotals(memory_bytes=6 * GIB, takes_vms=takes_vms)}
+    large = calendar.BookingDemand(gpus=1, starts_at_ms=0, ends_at_ms=1, binding="kubernetes", memory_bytes=6 * GIB)
+    assert bool(calendar.choose([host("n", in_cluster=True)], {}, large, totals).warnings) == takes_vms

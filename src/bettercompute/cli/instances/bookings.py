@@ -410,7 +410,7 @@ def _wait_and_print(
     json: bool,
 ) -> _Booking:
     """Print the booking. With `wait_ms`, first wait while its state is `transient`, and fail unless it is `wanted`."""
-    booking_id = booking["booking_id"]
+    booking_id, first_answer = booking["booking_id"], booking
     # Do not wait for a booking that starts only after the wait would have ended.
     starts_in_ms = (datetime.fromisoformat(booking["starts_at"]).timestamp() - time.time()) * 1000
     if wait_ms is not None and booking["state"] == "booked" and starts_in_ms > wait_ms:
@@ -427,7 +427,7 @@ def _wait_and_print(
         else:
             output.console.print(_summary(booking))
         if wanted == "active":  # warnings about its placement do not matter for a booking that is being ended
-            output.print_warnings(booking)
+            output.print_warnings(first_answer)
     if wait_ms is not None and booking["state"] != wanted:
         cause = f" ({_cause(booking)})" if booking["reason"] else ""
         if booking["state"] not in transient:

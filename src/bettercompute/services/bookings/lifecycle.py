@@ -142,7 +142,11 @@ async def create(
     resources = {name: getattr(booking, name) for name in ("gpus", "model", "vcpus", "memory_bytes", "binding")}
     times = {"starts_at": rules.format_time(booking.starts_at_ms), "ends_at": rules.format_time(booking.ends_at_ms)}
     await _record(context, transaction, booking, "create", asked_by=asked_by, details=resources | times)
-    return booking
+    return replace(booking, vm_warnings=_vm_warnings(booked))
+
+
+def _vm_warnings(booked: Sequence[calendar.Booked]) -> list[str]:
+    return rules.list_vm_warnings([allocation.node_id for allocation in booked if allocation.excludes_vms])
 
 
 async def extend(
@@ -271,7 +275,7 @@ async def repair(
     loses = await _workload_losses(transaction, booking_id, to_replace, moves)
     added_locations = (await sites.locate(transaction, [new.node_id for new in booked])).values()
     loses += _site_losses(replaced=replaced_locations, kept=kept_locations, added=added_locations)
-    warnings = locations.list_location_warnings([*kept_locations, *added_locations])
+    warnings = locations.list_location_warnings([*kept_locations, *added_locations]) + _vm_warnings(booked)
     await capacity.end_attempt(transaction, keep=not dry_run)
     if dry_run:
         return Repair(booking=before, moves=moves, loses=loses, warnings=warnings)

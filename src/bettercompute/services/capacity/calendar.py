@@ -50,6 +50,8 @@ class Booked:
     node_id: str
     device_ids: tuple[str, ...]
     model: str
+    excludes_vms: bool = False
+    """This booking and the node's bookings of other times cannot each have a VM."""
 
 
 async def book(
@@ -79,7 +81,13 @@ async def book(
         await room.settle(transaction, list(node_ids.values()), with_gpus=False)
     await room.mark(transaction, list(node_ids.values()))
     return [
-        Booked(allocation_id=allocation_id, node_id=pick.node_id, device_ids=pick.device_ids, model=model)
+        Booked(
+            allocation_id=allocation_id,
+            node_id=pick.node_id,
+            device_ids=pick.device_ids,
+            model=model,
+            excludes_vms=pick.excludes_vms,
+        )
         for allocation_id, pick in picks.items()
     ]
 
@@ -184,8 +192,8 @@ async def _holds(queries: Queries, hosts: Sequence[Host], from_ms: int, until_ms
 
 async def _choose(queries: Queries, hosts: Sequence[Host], demand: BookingDemand) -> BookingOutcome:
     holds = await _holds(queries, hosts, demand.starts_at_ms - calendar.CLEANING_MS, demand.ends_at_ms)
-    largest = await capacity.largest_bookings(queries, node_ids=[host.node_id for host in hosts if host.bookings])
-    return calendar.choose(hosts, holds, demand, largest)
+    totals = await capacity.booked_totals(queries, node_ids=[host.node_id for host in hosts if host.bookings])
+    return calendar.choose(hosts, holds, demand, totals)
 
 
 async def _lock_best(transaction: Transaction, demand: BookingDemand) -> BookingOutcome:

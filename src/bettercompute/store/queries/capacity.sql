@@ -253,16 +253,20 @@ SELECT n.node_id, peak.*
                WINDOW so_far AS (ORDER BY e.at)) sums) peak
  WHERE peak.vcpus IS NOT NULL;
 
--- name: capacity.largest_bookings
--- other: read; the most that any one booking of a node takes
-SELECT n.node_id, largest.*
+-- name: capacity.booked_totals
+-- other: read; what a node's bookings take together, whatever their times. One whose time is over gets no VM any more
+SELECT n.node_id, total.*,
+       EXISTS (SELECT FROM allocations a
+                WHERE a.node_id = n.node_id AND a.booking_id IS NOT NULL AND a.state <> 'ended'
+                  AND a.ends_at > compute_now()
+                  AND (SELECT binding FROM bookings b WHERE b.booking_id = a.booking_id) <> 'kubernetes') AS takes_vms
   FROM unnest(:node_ids::text[]) AS n (node_id)
  CROSS JOIN LATERAL (
-       SELECT max(a.vcpus) AS vcpus, max(a.memory_bytes) AS memory_bytes, bool_or(a.whole_node) AS whole_node
+       SELECT coalesce(sum(a.vcpus), 0) AS vcpus, least(coalesce(sum(a.memory_bytes), 0), 4e18)::bigint AS memory_bytes,
+              coalesce(bool_or(a.whole_node), false) AS whole_node
          FROM allocations a
         WHERE a.node_id = n.node_id AND a.booking_id IS NOT NULL AND a.state <> 'ended'
-          AND (a.vcpus > 0 OR a.memory_bytes > 0 OR a.whole_node)) largest
- WHERE largest.vcpus IS NOT NULL;
+          AND (a.vcpus > 0 OR a.memory_bytes > 0 OR a.whole_node) AND a.ends_at > compute_now()) total;
 
 -- name: capacity.short
 -- other: read
