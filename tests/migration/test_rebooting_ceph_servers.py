@@ -77,12 +77,11 @@ async def test_a_second_rollout_waits_for_the_server_of_the_first_even_if_it_ign
     assert await second.sent() == ["h1"]
 
 
-@pytest.mark.parametrize(
-    ("fields", "waits"), [({"drain": True}, True), ({"drain": True, "watch_ms": 0}, False), ({"drain": False}, False)]
-)
-async def test_a_script_waits_only_if_its_rollout_awaits_a_reboot(shop, patching, fields, waits):
+@pytest.mark.parametrize("drain", [True, False])
+@pytest.mark.parametrize(("fields", "waits"), [({}, True), ({"watch_ms": 0}, False)])
+async def test_a_script_waits_only_if_its_rollout_awaits_a_reboot(shop, patching, drain, fields, waits):
     await report(shop, "osd.7 is down")
-    await patching.begin(["h2"], kind="script.root", payload={"argv": ["true"]}, **fields)
+    await patching.begin(["h2"], kind="script.root", payload={"argv": ["true"]}, drain=drain, **fields)
     assert (await patching.node("h2")).startswith("waiting ceph") == waits
 
 

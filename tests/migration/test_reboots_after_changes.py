@@ -4,13 +4,15 @@ import re
 
 import pytest
 
+from bettercompute.capacity import placement
 from bettercompute.protocol import messages
-from bettercompute.store import fences
+from bettercompute.services.storage import failover
+from bettercompute.store import capacity, fences, instances
 from bettercompute.store.statements import statements
 from bettercompute.vms import lacks
 from tests.instances import played_pool
 from tests.instances.made_up_hosts import add_node
-from tests.instances.migrating_hosts import hosts  # noqa: F401 - a fixture
+from tests.instances.migrating_hosts import hosts, linked_room  # noqa: F401 - `hosts` is a fixture
 from tests.instances.patching import Patching
 from tests.instances.shop import api_context, context, folder, shop, store  # noqa: F401 - fixtures
 from tests.migration.played_reboots import has_run, reboot, report
@@ -148,7 +150,6 @@ async def test_nothing_waits_for_a_script_that_does_not_reboot_soon_or_is_not_wa
     shop, patching, fields, reboot_in_s
 ):
     await add_ceph(shop, "192.0.2.1", "192.0.2.2")
-    await report(shop, "osd.7 is down")
     await patching.begin_script(FLEET, drain=False, **fields)
     await end_script(patching, "h1", reboot_in_s=reboot_in_s)
     assert await patching.scripts() == ["h2"]
@@ -226,7 +227,93 @@ async def test_a_server_whose_script_began_before_the_first_reboot_holds_the_nex
     await end_script(patching, "a", reboot_in_s=0)
     await reboot(shop, "a", "second")
     await patching.work()
-    assert await patching.node("h2") == "waiting ceph: pool fast: the script may reboot its Ceph server h1"
+    assert await patching.node("h2") == "waiting ceph: pool fast: another of its Ceph servers is rebooting"
+
+
+async def test_a_scripts_first_ceph_server_waits_for_ceph_and_other_nodes_do_not(shop, patching):
+    await add_ceph(shop, "192.0.2.1", "192.0.2.2")
+    await report(shop, "osd.7 is down")
+    await patching.begin_script(FLEET, drain=False, max_concurrency="1")
+    assert await patching.scripts() == ["h3"]
+    await end_script(patching, "h3")
+    assert await patching.node() == "waiting ceph: pool fast: osd.7 is down"
+    await shop.ask("POST", f"{patching.path}/resume", {"ignore_ceph": True})
+    await patching.work()
+    assert await patching.scripts() == ["h1"]
+
+
+@pytest.mark.parametrize("exit_code", [0, 1])
+async def test_ceph_servers_run_a_script_in_turn_and_without_a_delay_unless_it_reboots(shop, patching, exit_code):
+    await add_ceph(shop, "192.0.2.1", "192.0.2.2")
+    await patching.begin_script(FLEET, drain=False, max_concurrency="3", max_failures="1")
+    assert sorted(await patching.scripts()) == ["h1", "h3"]
+    assert await patching.node("h2") == "waiting ceph: pool fast: another of its Ceph servers runs a script"
+    await end_script(patching, "h1", exit_code=exit_code)
+    assert sorted(await patching.scripts()) == ["h2", "h3"]
+
+
+async def test_a_script_does_not_wait_for_a_pool_whose_servers_are_unknown(shop, patching):
+    await played_pool.add(shop, ["h1", "h2"])
+    await shop.database.query("UPDATE pools SET server_addresses = NULL")
+    await patching.begin_script(drain=False, max_concurrency="2")
+    assert sorted(await patching.scripts()) == ["h1", "h2"]
+
+
+async def report_shutdown(shop, *, is_scheduled=True):
+    """Let the empty host h2 report whether a shutdown is scheduled."""
+    room = linked_room("h2")
+    if is_scheduled:
+        room.lacks.add(reason=lacks.SHUTTING_DOWN, closes=lacks.MIGRATIONS)
+    await shop.signs("h2", at_ms=shop.now_ms, room=room, knows_assignments=True)
+
+
+async def is_h2_closed(shop):
+    order = {"name": "new", "image": "demo", "plan": "small", "owner": "acme", "node_id": "h2"}
+    answer = await shop.send("POST", "instances", order)
+    assert answer.is_success or "rebooting" in answer.text, answer.text
+    return not answer.is_success
+
+
+@pytest.mark.parametrize("case", ["distant", "failed", "cancelled", "unwatched", "on an agent"])
+@pytest.mark.parametrize("end", ["reboot", "shutdown -c"])
+async def test_a_host_that_was_chosen_for_being_empty_stays_empty_until_its_reboot(shop, patching, case, end):
+    node_id = "agent" if case == "on an agent" else "h2"
+    await add_node(shop.database, "agent", role="storage", claimed=())
+    await shop.database.query("UPDATE node_sessions SET boot_id = $1 WHERE node_id IN ($1, 'h2')", node_id)
+    await patching.begin_script([node_id], drain=False, skip_occupied=True, watch_ms=0 if case == "unwatched" else None)
+    if case == "cancelled":
+        await shop.ask("POST", f"{patching.path}/cancel")
+    reboot_in_s = 36_000 if case in {"distant", "on an agent"} else 1_800
+    await end_script(patching, node_id, reboot_in_s=reboot_in_s, exit_code=int(case == "failed"))
+    assert await is_h2_closed(shop)
+    await patching.work(after_s=900)
+    await report_shutdown(shop)
+    assert await is_h2_closed(shop)
+    if end == "reboot":
+        await reboot(shop, "h2", "second")
+    else:
+        await report_shutdown(shop, is_scheduled=False)
+    assert not await is_h2_closed(shop)
+
+
+@pytest.mark.parametrize(("skip_occupied", "reboot_in_s"), [(False, 36_000), (True, None)])
+async def test_no_other_scheduled_reboot_closes_a_host(shop, patching, skip_occupied, reboot_in_s):
+    await patching.begin_script(["h2"], drain=False, skip_occupied=skip_occupied)
+    await end_script(patching, "h2", reboot_in_s=reboot_in_s)
+    await report_shutdown(shop)
+    assert not await is_h2_closed(shop)
+
+
+async def test_a_host_that_awaits_its_reboot_takes_a_vm_that_has_lost_its_host(shop, hosts, patching):
+    await patching.begin_script(["h2"], drain=False, skip_occupied=True)
+    await end_script(patching, "h2", reboot_in_s=36_000)
+    await report_shutdown(shop)
+    await hosts.vanish("h1")
+    await shop.ask("POST", "capacity/h1/lost", {"why": "burnt"})
+    [web] = await instances.of_host(shop.database, "h1", statuses=())
+    demand = await failover.placement_demand(shop.database, web)
+    assert placement.fits_on_any_host(await capacity.hosts(shop.database, node_ids=["h2"]), demand)
+    assert await is_h2_closed(shop)
 
 
 async def test_the_reboot_of_an_ended_rollouts_last_server_holds_the_next_rollout(shop, patching):
@@ -262,6 +349,8 @@ async def test_a_script_that_its_reboot_interrupts_makes_the_next_server_wait_fo
         await reboot(shop, "h1", "second")
     await patching.end_script("h1", 6, "interrupted")
     await shop.ask("POST", f"{patching.path}/resume", {})
+    await patching.work()
+    assert await patching.scripts() == scripts
     await shop.turn_to(shop.now_ms + 600_000)
     await report(shop, "osd.7 is down")
     await patching.work()

@@ -107,6 +107,8 @@ _FIXES: Final = {
 _INTEGER_MAX: Final = 2**31 - 1
 # Only a host learns the unpacked size of an image. Cloud images of Linux take less than this.
 _IMAGE_BYTES: Final = 4 << 30
+# A host looks for a scheduled shutdown once a minute.
+_SHUTDOWN_REPORTED_WITHIN_MS: Final = 3 * 60_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -177,6 +179,8 @@ class Demand:
 
     Hosts that drop guests' packets or cannot receive migrations are then rejected, because staying is better.
     """
+    is_down: bool = False
+    """The VM has lost its host. A host that awaits a reboot takes it, because that is better than staying down."""
 
     @property
     def incoming_bytes(self) -> int:
@@ -444,6 +448,8 @@ def _fit_without_preferences(host: Host, demand: Demand, models: Sequence[str]) 
     """Like `fit`, but without regard to the spread group and to preferences."""
     if demand.is_test and demand.node_id == host.node_id:
         host = replace(host, enabled=True)
+    if demand.is_down and host.reboot_pending_for_ms is not None:
+        host = replace(host, reboot_pending_for_ms=None)
     host = host.for_instance_of(demand.booking_id)
     reason = why_unavailable(host) or _why_unsuited(host, demand)
     if reason:
@@ -651,9 +657,17 @@ def why_unavailable(host: Host) -> str:
         return NOT_CONNECTED
     if host.upgrade_only:
         return UPGRADE_ONLY
-    if host.rebooting_rollout_id:
+    if host.rebooting_rollout_id or _awaits_reboot(host):
         return REBOOTING
     return ""
+
+
+def _awaits_reboot(host: Host) -> bool:
+    """Return whether a host is kept empty for a reboot that is still scheduled, so that `shutdown -c` opens it."""
+    if host.reboot_pending_for_ms is None:
+        return False
+    is_reported = any(missing.reason == lacks.SHUTTING_DOWN for missing in host.room.lacks)
+    return is_reported or host.reboot_pending_for_ms < _SHUTDOWN_REPORTED_WITHIN_MS
 
 
 def _matching_gpu_models(hosts: Sequence[Host], demand: Demand) -> list[str]:

@@ -203,6 +203,8 @@ class Host:
     """It has the condition `ForwardingBlocked`."""
     rebooting_rollout_id: str | None = None
     """The rollout that has sent a command to its machine, and may reboot it at any moment."""
+    reboot_pending_for_ms: int | None = None
+    """How long ago in this boot a rollout that skips occupied nodes has scheduled its reboot. None: none has."""
 
     ram_bytes: int = field(init=False)
     """The memory that it would sell at a ratio of 1."""

@@ -1,8 +1,8 @@
 """Watch a rollout's nodes after their change: fail the harmed ones, and count those that still occupy a slot.
 
 A *slot* is one unit of the rollout's concurrency limit. A changed node keeps its slot while it is offline, *recovering*
-because its VMs are not back, or *resting* in the configured pause after its change. A node also rests while its failed
-script may still reboot it.
+because its VMs or its storage are not back, or *resting* in the configured pause after its change. A node also rests
+while its failed script may still reboot it.
 *Canaries* are the nodes that are changed first. During the *soak* that follows, they must stay connected and develop
 no new faults.
 
@@ -11,16 +11,17 @@ The watch goes on while a rollout is paused or halted, so that no harm is missed
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import TypeAlias
 
-from bettercompute.rollouts import draining, failing_vms, soak
+from bettercompute.rollouts import draining, failing_vms, soak, storage_losses
 from bettercompute.rollouts.pace import RolloutProgress, RolloutState, return_within_ms
 from bettercompute.rollouts.soak import CanaryMemory
 from bettercompute.rollouts.workflows import EndWorkflow, WorkflowState, WorkflowType
 from bettercompute.store import capacity, rollout_watch, rollouts
 from bettercompute.store import failing_vms as stored_failing_vms
+from bettercompute.store import storage_losses as stored_losses
 from bettercompute.store.database import Transaction
 from bettercompute.store.failing_vms import ChangedHost
 from bettercompute.store.rollouts import EndedNode, ReadyNode, StoredRollout
@@ -64,16 +65,52 @@ async def remember_faults(transaction: Transaction, rollout: StoredRollout, cana
 
 
 async def fail_crashed_hosts(transaction: Transaction, rollout: StoredRollout, *, after_harm: AfterHarm | None) -> bool:
-    """Fail the changed nodes whose VMs fail, or that have rebooted without a command. Return whether there are any.
+    """Fail the changed nodes that are unhealthy, or have rebooted without a command. Return whether there are any.
 
     A drained host is watched until the rollout ends: it is empty during its turn and its soak, so a kernel or a QEMU
     that crashes under VMs shows only later.
     """
     has_rebooted = await _fail_rebooted_nodes(transaction, rollout, after_harm=after_harm)
+    unhealthy_ids, _ = await _fail_unhealthy_hosts(transaction, rollout, after_harm=after_harm)
+    return has_rebooted or bool(unhealthy_ids)
+
+
+async def _fail_unhealthy_hosts(
+    transaction: Transaction, rollout: StoredRollout, *, after_harm: AfterHarm | None
+) -> tuple[set[str], dict[str, str]]:
+    """Fail the changed hosts whose VMs fail, or that have lost their storage.
+
+    Return their node ids, and by node id the workflows of the hosts that are in doubt.
+    """
     hosts = await stored_failing_vms.on_changed_hosts(transaction, rollout)
-    unhealthy = _unhealthy_hosts(rollout, hosts)
+    cut_off, in_doubt = await _judge_storage_losses(transaction, rollout)
+    unhealthy = cut_off | _unhealthy_hosts(rollout, hosts)
     await _record_harm(transaction, rollout, unhealthy, after_harm=after_harm)
-    return has_rebooted or bool(unhealthy)
+    return set(unhealthy), in_doubt | _hosts_awaiting_vms(hosts)
+
+
+async def _judge_storage_losses(
+    transaction: Transaction, rollout: StoredRollout
+) -> tuple[dict[str, EndedNode], dict[str, str]]:
+    """Return by node id the failures of hosts that their change has cut off, and the workflows of those in doubt."""
+    found = await stored_losses.during(transaction, rollout)
+    failed, in_doubt, excused_ids = {}, {}, []
+    for loss in found.losses:
+        if (workflow_id := loss.workflow_id) is None:
+            continue
+        if found.is_pool_at_fault(loss):
+            excused_ids.append(workflow_id)
+            if not rollout.ignores_ceph:
+                in_doubt[loss.node_id] = workflow_id
+        elif storage_losses.has_lasted(loss, now_ms=rollout.now_ms):
+            message = storage_losses.describe(loss)
+            failed[loss.node_id] = EndedNode(
+                workflow_id=workflow_id, state=WorkflowState.FAILED, reason="unhealthy", message=message
+            )
+        else:
+            in_doubt[loss.node_id] = workflow_id
+    await stored_losses.excuse(transaction, excused_ids, now_ms=rollout.now_ms)
+    return failed, in_doubt
 
 
 async def _fail_rebooted_nodes(
@@ -105,13 +142,11 @@ async def watched_progress(
 ) -> RolloutProgress:
     """Record the failures of changed nodes, and return the progress of a locked rollout.
 
-    A changed node fails if it crashes or stays offline, if its VMs fail, or if it is a canary and fails its soak.
+    A changed node fails if it crashes or stays offline, if its VMs or its storage fail, or if it fails its soak.
     """
     if rollout.type != WorkflowType.DRAIN:  # drained hosts were looked at before their turns took a step
         await _fail_rebooted_nodes(transaction, rollout, after_harm=after_harm)
-    hosts = await stored_failing_vms.on_changed_hosts(transaction, rollout)
-    unhealthy = _unhealthy_hosts(rollout, hosts)
-    await _record_harm(transaction, rollout, unhealthy, after_harm=after_harm)
+    unhealthy_ids, in_doubt = await _fail_unhealthy_hosts(transaction, rollout, after_harm=after_harm)
     progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
     # `watch_ms` is the time after its change in which a node's disconnect counts against the rollout.
     return_ms = return_within_ms(rollout.watch_ms)
@@ -132,12 +167,11 @@ async def watched_progress(
     # Read the canaries only if the one that was changed last is still soaking. Otherwise none is.
     if _is_soaking(rollout, progress, changed_for_ms=rollout.now_ms - progress.last_canary_ended_at_ms):
         canaries = await rollout_watch.canaries(transaction, rollout, state=WorkflowState.SUCCEEDED)
-        in_doubt_ids = _recovering_ids(hosts, failed_node_ids=())
         for workflow_id, (memory, canary) in canaries.items():
             if not _is_soaking(rollout, progress, changed_for_ms=canary.changed_for_ms):
                 continue
             # The result is either the canary's failure, or what to remember about it for the next step.
-            judged = soak.excuse_late_pool(canary) if workflow_id in in_doubt_ids else canary
+            judged = soak.excuse_late_pool(canary) if canary.node_id in in_doubt else canary
             verdict = soak.judge(memory, judged, soak_ms=rollout.soak_ms)
             if isinstance(verdict, EndWorkflow):
                 failed[canary.node_id] = EndedNode(
@@ -150,7 +184,8 @@ async def watched_progress(
     if lost or failed or updated_memories:
         progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
     awaited = await rollout_watch.awaiting_reboot(transaction, rollout, except_ids=offline_ids)
-    recovering_ids = _recovering_ids(hosts, failed_node_ids={*unhealthy, *lost, *failed}).difference(offline_ids)
+    failed_ids = {*unhealthy_ids, *lost, *failed}
+    recovering_ids = {in_doubt[node_id] for node_id in in_doubt.keys() - failed_ids}.difference(offline_ids)
     counted_ids = [*offline_ids, *awaited, *recovering_ids]
     resting, pause_ends_ms = await rollout_watch.resting(transaction, rollout, except_ids=counted_ids)
     first_end_ms = min(filter(None, [pause_ends_ms, *awaited.values()]), default=None)
@@ -184,13 +219,12 @@ def _unhealthy_hosts(rollout: StoredRollout, hosts: Sequence[ChangedHost]) -> di
     }
 
 
-def _recovering_ids(hosts: Sequence[ChangedHost], *, failed_node_ids: Collection[str]) -> set[str]:
-    """Return the workflow ids of the changed hosts that have not failed, but will unless their VMs come back."""
+def _hosts_awaiting_vms(hosts: Sequence[ChangedHost]) -> dict[str, str]:
+    """Return by node id the workflows of the changed hosts that fail unless their VMs come back."""
     return {
-        host.workflow_id
+        host.node_id: host.workflow_id
         for host in hosts
-        if host.node_id not in failed_node_ids
-        and failing_vms.is_host_in_doubt(host.vms, awaited=host.awaited, running=host.running)
+        if failing_vms.is_host_in_doubt(host.vms, awaited=host.awaited, running=host.running)
     }
 
 

@@ -291,7 +291,9 @@ class RolloutController:
         )
         if finished or requeued_count:
             await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
-        must_end_step = await script_reboots.protect_ceph(transaction, rollout, rebooting)
+        # Our copy of the row is stale after the first reboot. And a step must lock all its hosts at once.
+        must_end_step = await script_reboots.note_first_reboot(transaction, rollout, rebooting)
+        must_end_step |= await script_reboots.keep_hosts_empty(transaction, rollout, finished)
         return page[-1].subject if len(page) == _STEP_NODES_MAX else "", must_end_step
 
     async def _give_up_on_offline(self, transaction: Transaction, rollout: StoredRollout) -> bool:
@@ -519,7 +521,7 @@ def _ready_nodes_needed(rollout: StoredRollout, progress: RolloutProgress) -> in
     free_slots = min(rollout.at_once - progress.places_taken, _starts_max(rollout))
     if not progress.waiting or free_slots <= 0:
         return 0
-    needed = free_slots + (_HELD_NODES_MAX if reboots.may_reboot(rollout) else 0)
+    needed = free_slots + (_HELD_NODES_MAX if reboots.waits_for_ceph(rollout) else 0)
     if rollout.canaries_chosen:
         return needed
     # All canaries are chosen at once, from the nodes that are connected when the first one starts.

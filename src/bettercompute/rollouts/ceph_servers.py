@@ -10,6 +10,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from bettercompute.protocol import messages
+from bettercompute.protocol.kinds import KINDS
 from bettercompute.rollouts.draining import reboot_wait_ms
 
 __all__: list[str] = []
@@ -36,8 +38,10 @@ class PoolHealth:
     """Why the last request for a status has failed."""
     is_rebooting: bool
     """Some rollout has sent a server its command, and that server's turn has not ended."""
+    is_script_only: bool
+    """The last such turn is of a script without a drain, which has so far rebooted no node."""
     rebooted_at_ms: int
-    """When the last such turn ended."""
+    """When that turn ended."""
     may_reboot_until_ms: int
     """Until when the script of that turn may still reboot its server, although the turn has ended."""
     up_osd_addresses: Sequence[str]
@@ -56,11 +60,16 @@ def may_reboot(kind: str, *, drains: bool, watch_ms: int) -> bool:
     return kind == "node.reboot" or (drains and reboot_wait_ms(kind, watch_ms=watch_ms) > 0)
 
 
-def may_serve(pool: PoolHealth, addresses: Collection[str], *, ignores_health: bool) -> bool:
+def reports_reboots(kind: str) -> bool:
+    """Return whether a command of this kind is a script, whose result says whether it reboots its node."""
+    return kind in KINDS and KINDS[kind].result is messages.ScriptResult
+
+
+def may_serve(pool: PoolHealth, addresses: Collection[str], *, only_known: bool) -> bool:
     """Return whether a node with these IP addresses must be treated as a server of the pool."""
     if pool.server_addresses is not None:
         return any(address in pool.server_addresses for address in addresses)
-    if not (pool.has_only_old_agents or ignores_health):
+    if not (pool.has_only_old_agents or only_known):
         return True  # until the first status arrives, any node may have an OSD
     return any(monitor.rpartition(":")[0].strip("[]") in addresses for monitor in pool.monitors)
 
@@ -68,10 +77,10 @@ def may_serve(pool: PoolHealth, addresses: Collection[str], *, ignores_health: b
 def why_wait(pool: PoolHealth, *, ignores_health: bool, now_ms: int) -> str:
     """Return why no server of the pool may reboot now. Empty: one may."""
     if pool.is_rebooting:
-        return "another of its Ceph servers is rebooting"
-    if now_ms < pool.may_reboot_until_ms:
+        return "another of its Ceph servers " + ("runs a script" if pool.is_script_only else "is rebooting")
+    if now_ms < pool.may_reboot_until_ms and not pool.is_script_only:
         return "a script may still reboot one of its Ceph servers"
-    settled_at_ms = max(pool.rebooted_at_ms, pool.may_reboot_until_ms) + SETTLE_MS
+    settled_at_ms = 0 if pool.is_script_only else max(pool.rebooted_at_ms, pool.may_reboot_until_ms) + SETTLE_MS
     if now_ms < settled_at_ms:
         return "one of its Ceph servers has just rebooted"
     if ignores_health or pool.has_only_old_agents:

@@ -120,7 +120,7 @@ class RolloutProgress:
     offline: int = 0
     """Nodes that disconnected soon after their change. Each keeps its slot until it is back or has failed."""
     recovering: int = 0
-    """Changed hosts whose VMs are not back. Each keeps its slot until they run or the host has failed."""
+    """Changed hosts whose VMs or storage are not back. Each keeps its slot until they are, or the host has failed."""
     resting: int = 0
     """Nodes that have finished, and keep their slot for the configured pause, or for a failed script's reboot."""
     pause_ends_ms: int | None = None

@@ -89,7 +89,7 @@ def judge(memory: CanaryMemory, canary: CanarySnapshot, *, soak_ms: int) -> Cana
 
 
 def excuse_late_pool(canary: CanarySnapshot) -> CanarySnapshot:
-    """Ignore the unreachable pool of a canary whose VMs are awaited. It fails anyway unless they come back in time."""
+    """Ignore the unreachable pool of a canary whose VMs or pool are awaited. Their own rules fail it if need be."""
     return replace(canary, faults=[fault for fault in canary.faults if fault != "condition PoolUnreachable"])
 
 

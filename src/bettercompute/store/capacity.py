@@ -93,6 +93,13 @@ async def lock(transaction: Transaction, *, node_ids: Sequence[str]) -> list[Loc
     return [Locked(**{name: row[name] for name in Locked.__dataclass_fields__}) for row in rows]
 
 
+async def set_reboot_pending(transaction: Transaction, *, command_ids: Mapping[str, str]) -> None:
+    """Lock hosts, and record that scripts have scheduled their reboots. The scripts are given by node id."""
+    await transaction.execute(
+        "capacity.set_reboot_pending", node_ids=list(command_ids), command_ids=list(command_ids.values())
+    )
+
+
 async def begin_attempt(transaction: Transaction) -> None:
     """Set a savepoint, so that a lock which is taken next can be released early."""
     await transaction.script("SAVEPOINT attempt")
@@ -424,6 +431,7 @@ def _host(row: Row) -> Host:
         incoming_bytes=row["incoming_bytes"],
         is_draining=row["is_draining"],
         rebooting_rollout_id=row["rebooting_rollout_id"],
+        reboot_pending_for_ms=row["reboot_pending_for_ms"],
         cpu_model=row["cpu_model"] or "",
         is_lost=row["is_lost"],
         drops_packets=row["drops_packets"],

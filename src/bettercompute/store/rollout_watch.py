@@ -124,14 +124,6 @@ async def mark_rebooting(transaction: Transaction, *, rollout_id: str) -> None:
     await transaction.execute("rollout_watch.mark_rebooting", rollout_id=rollout_id)
 
 
-async def started_unchecked(queries: Queries, rollout: StoredRollout) -> list[str]:
-    """Return the running nodes that started before the rollout learned that its script reboots them."""
-    if (since_ms := rollout.reboots_since_ms) is None:
-        return []
-    rows = await queries.fetch("rollout_watch.started_unchecked", rollout_id=rollout.rollout_id, since_ms=since_ms)
-    return [row["subject"] for row in rows]
-
-
 async def finished_waits(queries: Queries, rollout: StoredRollout, *, are_slots_needed: bool) -> dict[str, bool]:
     """Return the workflows that need wait no longer for their script's reboot, and whether each node has rebooted.
 

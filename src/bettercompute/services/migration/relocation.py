@@ -72,6 +72,7 @@ async def demand(
         # `is_served` excludes hosts with a known fault. An explicit `node_id` skips that check, because the fault may
         # not affect this guest.
         is_served=will_run and not (destination.is_down or destination.node_id),
+        is_down=destination.is_down,
     )
     # Release 0.5.0 pinned instances to CPUs without recording that they share them, so the plan decides.
     if plan is not None and not plan.dedicated:

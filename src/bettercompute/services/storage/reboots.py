@@ -1,4 +1,7 @@
-"""Hold back a rollout's reboots of Ceph servers. `rollouts.ceph_servers` decides. See docs/vms/patching-hosts.md."""
+"""Hold back a rollout's reboots and scripts for Ceph's sake. See docs/vms/patching-hosts.md.
+
+`rollouts.ceph_servers` decides for the servers of a pool. Its hosts wait only while none of them reaches it.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from bettercompute.rollouts import ceph_servers
 from bettercompute.rollouts.ceph_servers import PoolHealth
 from bettercompute.rollouts.workflows import WorkflowType
 from bettercompute.services.storage import colocation
-from bettercompute.store import pool_health, pools, rollout_watch
+from bettercompute.store import pool_health, pools, rollout_watch, storage_losses
 from bettercompute.store.database import Transaction
 from bettercompute.store.rollouts import ReadyNode, RunningNode, StoredRollout
 
@@ -20,10 +23,18 @@ _STATUS_EVERY_MS: Final = 20_000
 
 
 def may_reboot(rollout: StoredRollout) -> bool:
-    """Return whether any of a rollout's nodes can have to wait for Ceph."""
+    """Return whether a rollout reboots its nodes, awaits their reboots, or has seen its script reboot one."""
     if rollout.reboots_since_ms is not None:
         return True
     return ceph_servers.may_reboot(rollout.kind, drains=rollout.type == WorkflowType.DRAIN, watch_ms=rollout.watch_ms)
+
+
+def waits_for_ceph(rollout: StoredRollout) -> bool:
+    """Return whether any of a rollout's nodes can have to wait for Ceph.
+
+    Only its result tells whether a script reboots its node, and that is too late to check Ceph.
+    """
+    return may_reboot(rollout) or (rollout.watch_ms > 0 and ceph_servers.reports_reboots(rollout.kind))
 
 
 async def hold_back(
@@ -38,27 +49,28 @@ async def hold_back(
 
     With `reboots_now`, the caller sends their commands in this transaction, and all rollouts then wait for them.
     """
-    if not may_reboot(rollout) or not (listed := await pool_health.list_all(transaction)):
+    if not waits_for_ceph(rollout) or not (listed := await pool_health.list_all(transaction)):
         return {}
     offline = [node.subject for node in await rollout_watch.offline(transaction, rollout)]
-    unchecked = await rollout_watch.started_unchecked(transaction, rollout)
-    addresses = await _addresses_of(transaction, [*offline, *unchecked, *(node.subject for node in nodes)])
+    addresses = await _addresses_of(transaction, [*offline, *(node.subject for node in nodes)])
+    # A script that may never reboot must not stall on every node because a pool's servers are unknown.
+    only_known = rollout.ignores_ceph or not may_reboot(rollout)
     served = {
-        node_id: [pool for pool in listed if ceph_servers.may_serve(pool, own, ignores_health=rollout.ignores_ceph)]
+        node_id: [pool for pool in listed if ceph_servers.may_serve(pool, own, only_known=only_known)]
         for node_id, own in addresses.items()
     }
     # This needs no status, so it also protects a rollout that ignores Ceph's health.
     why_by_pool = {
-        pool.name: f"the script may reboot its Ceph server {node_id}"
-        for node_id in unchecked
-        for pool in served[node_id]
-    } | {
         pool.name: f"its Ceph server {node_id} has disconnected after its reboot"
         for node_id in offline
         for pool in served[node_id]
     }
+    in_outage = await _hosts_of_down_pools(transaction, rollout)
     held = {}
     for node in nodes:
+        if node.subject in in_outage:
+            held[node.subject] = f"pool {in_outage[node.subject]}: none of its hosts reaches it"
+            continue
         for pool in served[node.subject]:
             if pool.name not in why_by_pool:
                 why_by_pool[pool.name] = await _why_wait(transaction, rollout, pool)
@@ -77,17 +89,15 @@ async def hold_back(
     return held
 
 
-async def record_unchecked(transaction: Transaction, nodes: Sequence[RunningNode]) -> None:
-    """Make all rollouts wait for the Ceph servers among these nodes, whose reboot did not pass `hold_back`."""
-    if not (listed := await pool_health.list_all(transaction)):
-        return
-    addresses = await _addresses_of(transaction, [node.subject for node in nodes])
-    for pool in listed:
-        for node in nodes:
-            own = addresses[node.subject]
-            if ceph_servers.may_serve(pool, own, ignores_health=False):
-                await pool_health.set_rebooting(transaction, pool.name, workflow_id=node.workflow_id, addresses=own)
-                break
+async def _hosts_of_down_pools(transaction: Transaction, rollout: StoredRollout) -> dict[str, str]:
+    """Return the hosts whose pool has gone down during the rollout, with that pool. They could not show new harm.
+
+    An outage from before the rollout holds nothing, because the rollout may be its fix.
+    """
+    if rollout.ignores_ceph:
+        return {}
+    down_pools = (await storage_losses.during(transaction, rollout)).down_pools
+    return {host.node_id: name for name in sorted(down_pools) for host in await pools.hosts(transaction, pool=name)}
 
 
 async def _addresses_of(transaction: Transaction, node_ids: Sequence[str]) -> dict[str, list[str]]:

@@ -13,13 +13,14 @@ from typing import Final
 from bettercompute.protocol import messages
 from bettercompute.protocol.frames import ProtocolError
 from bettercompute.protocol.kinds import KINDS, decode_result
+from bettercompute.rollouts.ceph_servers import reports_reboots
 from bettercompute.rollouts.pace import RolloutState
 from bettercompute.rollouts.waiting import describe_moment
 from bettercompute.rollouts.workflows import WorkflowState, WorkflowType
-from bettercompute.services.storage import reboots
 from bettercompute.session.resume import INTERRUPTED
-from bettercompute.store import drains, rollout_watch, rollouts
+from bettercompute.store import capacity, drains, rollout_watch, rollouts
 from bettercompute.store.database import Transaction
+from bettercompute.store.occupancy import hosts_beside
 from bettercompute.store.rollouts import EndedNode, RunningNode, StoredRollout
 
 __all__: list[str] = []
@@ -31,14 +32,12 @@ _SOON_MS: Final = 3_600_000
 
 async def record(transaction: Transaction, rollout: StoredRollout, nodes: Sequence[RunningNode]) -> list[RunningNode]:
     """Store when the finished scripts of these nodes reboot them. Return those nodes, with the new data."""
-    kind = KINDS.get(rollout.kind)
-    if not nodes or not rollout.watch_ms or kind is None or kind.result is not messages.ScriptResult:
+    if not nodes or not rollout.watch_ms or not reports_reboots(rollout.kind):
         return []
-    results = await rollout_watch.results(transaction, [node.workflow_id for node in nodes])
     due_ms = {
         workflow_id: rollout.now_ms + delay_ms
-        for workflow_id, result in results.items()
-        if (delay_ms := _reboot_delay_ms(rollout.kind, result)) is not None and _is_awaited(rollout, delay_ms)
+        for workflow_id, delay_ms in (await _reboot_delays_ms(transaction, rollout, nodes)).items()
+        if _is_awaited(rollout, delay_ms)
     }
     due_ms |= dict.fromkeys(await _interrupted_by_reboot(transaction, nodes), rollout.now_ms)
     notes = {key: f"its script has scheduled a reboot for {describe_moment(at_ms)}" for key, at_ms in due_ms.items()}
@@ -47,18 +46,30 @@ async def record(transaction: Transaction, rollout: StoredRollout, nodes: Sequen
     return [replace(node, data={**node.data, "reboot_due_ms": due_ms[node.workflow_id]}) for node in rebooting]
 
 
-async def protect_ceph(transaction: Transaction, rollout: StoredRollout, rebooting: Sequence[RunningNode]) -> bool:
-    """Let a rollout without a drain wait for Ceph from now on, because its script reboots these nodes.
-
-    Return whether any of them had started without that wait. The step must then end: it may have locked pools, and
-    hosts must be locked before pools.
-    """
-    since_ms = rollout.reboots_since_ms
-    unchecked = [node for node in rebooting if since_ms is None or node.started_at_ms <= since_ms]
-    if unchecked:
+async def note_first_reboot(transaction: Transaction, rollout: StoredRollout, rebooting: Sequence[RunningNode]) -> bool:
+    """Let a rollout count as one that reboots, if these nodes are the first to show that. Return whether they are."""
+    is_first = bool(rebooting) and rollout.reboots_since_ms is None
+    if is_first:
         await rollout_watch.mark_rebooting(transaction, rollout_id=rollout.rollout_id)
-        await reboots.record_unchecked(transaction, unchecked)
-    return bool(unchecked)
+    return is_first
+
+
+async def keep_hosts_empty(transaction: Transaction, rollout: StoredRollout, nodes: Sequence[RunningNode]) -> bool:
+    """Keep customers off the hosts that these finished scripts are going to reboot. Return whether any reboots.
+
+    This outlasts the turn and the rollout. Without `skip_occupied`, the operator has accepted that VMs go down, and a
+    whole fleet may be due to reboot at night.
+    """
+    if not nodes or not rollout.skip_occupied or not reports_reboots(rollout.kind):
+        return False
+    delays_ms = await _reboot_delays_ms(transaction, rollout, nodes)
+    command_ids = {node.subject: node.command_id for node in nodes if node.workflow_id in delays_ms and node.command_id}
+    if not command_ids:
+        return False
+    for node_id, host_ids in (await hosts_beside(transaction, list(command_ids))).items():
+        command_ids |= dict.fromkeys(host_ids, command_ids[node_id])
+    await capacity.set_reboot_pending(transaction, command_ids=command_ids)
+    return True
 
 
 async def end_waits(transaction: Transaction, rollout: StoredRollout) -> None:
@@ -78,8 +89,8 @@ async def end_waits(transaction: Transaction, rollout: StoredRollout) -> None:
 async def _must_keep_slots(transaction: Transaction, rollout: StoredRollout) -> bool:
     """Return whether anything depends on the turns that await a reboot. If not, the rollout ends before the reboots.
 
-    A failed node may be retried, and then needs a slot. A host that was chosen for being empty gets customers as soon
-    as its turn ends.
+    A failed node may be retried, and then needs a slot. A host that was chosen for being empty gets customers after
+    its reboot, so the rollout sees it back first.
     """
     if rollout.state == RolloutState.CANCELLED:
         return False
@@ -106,10 +117,22 @@ def _is_awaited(rollout: StoredRollout, delay_ms: int) -> bool:
     return rollout.type == WorkflowType.DRAIN or delay_ms <= max(_SOON_MS, rollout.watch_ms)
 
 
+async def _reboot_delays_ms(
+    transaction: Transaction, rollout: StoredRollout, nodes: Sequence[RunningNode]
+) -> dict[str, int]:
+    """Return by workflow id how soon the nodes reboot whose results report a reboot."""
+    results = await rollout_watch.results(transaction, [node.workflow_id for node in nodes])
+    return {
+        workflow_id: delay_ms
+        for workflow_id, result in results.items()
+        if (delay_ms := _reboot_delay_ms(rollout.kind, result)) is not None
+    }
+
+
 def _reboot_delay_ms(kind: str, encoded: bytes) -> int | None:
     try:
         result = decode_result(KINDS[kind], encoded)
     except ProtocolError:
         return None
-    assert isinstance(result, messages.ScriptResult), "`record` has checked the kind"
+    assert isinstance(result, messages.ScriptResult), "the kind `reports_reboots`"
     return min(result.reboot_in_ms, _DELAY_MS_MAX) if result.HasField("reboot_in_ms") else None

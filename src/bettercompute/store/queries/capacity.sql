@@ -15,6 +15,16 @@ SELECT node_id, enabled, marked
  ORDER BY node_id
    FOR NO KEY UPDATE;
 
+-- name: capacity.set_reboot_pending
+-- other: each command is the script that has scheduled the reboot of that host's machine
+WITH held AS MATERIALIZED (
+  SELECT node_id FROM capacity WHERE node_id = ANY (:node_ids::text[]) ORDER BY node_id FOR NO KEY UPDATE)
+UPDATE capacity c
+   SET reboot_pending_in_boot = (SELECT sent_boot_id FROM commands WHERE id = script.command_id),
+       reboot_pending_since = compute_now()
+  FROM held JOIN unnest(:node_ids::text[], :command_ids::text[]) AS script (node_id, command_id) USING (node_id)
+ WHERE c.node_id = held.node_id;
+
 -- name: capacity.set_marked
 -- other: asks the controller to look at the nodes, or records that it has
 -- The locked row is judged. The statement's snapshot may show a mark that the lock's last holder has taken off.
@@ -171,6 +181,8 @@ SELECT n.node_id, c.enabled, c.vcpu_factor, c.keep_memory_bytes, c.keep_disk_byt
        nullif(c.disabled_gpus, '{}')::text AS disabled_gpus,
        c.drain_since IS NOT NULL AS is_draining, c.cpu_model,
        (SELECT jsonb_object_agg(node_id, rollout_id) FROM rebooting) ->> n.node_id AS rebooting_rollout_id,
+       CASE WHEN c.reboot_pending_in_boot = s.boot_id THEN to_ms(compute_now()) - to_ms(c.reboot_pending_since) END
+         AS reboot_pending_for_ms,
        EXISTS (SELECT FROM node_conditions k
                 WHERE k.node_id = n.node_id AND k.type = 'ForwardingBlocked' AND k.status = 'true') AS drops_packets,
        c.lost_after_ms IS NOT NULL

@@ -5,12 +5,16 @@
 -- OSDs that an ended rollout has lost hold no later one
 SELECT p.name, p.monitors, p.server_addresses, p.degradation, coalesce(to_ms(p.degradation_at), 0) AS asked_at_ms,
        p.problem, p.fullness, p.up_osd_addresses,
-       CASE WHEN (SELECT ended_at IS NULL FROM rollouts WHERE rollout_id = w.rollout_id)
-            THEN p.rebooted_osd_addresses ELSE '{}' END AS rebooted_osd_addresses,
+       CASE WHEN r.is_open THEN p.rebooted_osd_addresses ELSE '{}' END AS rebooted_osd_addresses,
+       r.is_script_only IS TRUE AS is_script_only,
        coalesce(w.state = 'running' AND NOT w.data @> '{"phase": "draining"}', false) AS is_rebooting,
        coalesce(to_ms(coalesce(w.ended_at, w.started_at)), 0) AS rebooted_at_ms,
        coalesce((w.data ->> 'may_reboot_until_ms')::bigint, 0) AS may_reboot_until_ms
   FROM pools p LEFT JOIN LATERAL (SELECT * FROM workflows WHERE workflow_id = p.reboot_workflow_id LIMIT 1) w ON true
+  LEFT JOIN LATERAL (
+    SELECT ended_at IS NULL AS is_open,
+           type = 'command' AND kind <> 'node.reboot' AND reboots_since IS NULL AS is_script_only
+      FROM rollouts WHERE rollout_id = w.rollout_id LIMIT 1) r ON true
  WHERE p.fsid <> '' AND (:name::text IS NULL OR p.name = :name) ORDER BY p.name;
 
 -- name: pool_health.try_lock

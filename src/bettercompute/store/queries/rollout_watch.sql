@@ -55,11 +55,6 @@ UPDATE workflows w
 -- other: under the rollout's lock
 UPDATE rollouts SET reboots_since = compute_now() WHERE rollout_id = :rollout_id AND reboots_since IS NULL;
 
--- name: rollout_watch.started_unchecked
--- other: read when a rollout whose script reboots has a free slot
-SELECT subject FROM workflows
- WHERE rollout_id = :rollout_id AND state = 'running' AND to_ms(started_at) <= :since_ms::bigint ORDER BY subject;
-
 -- name: rollout_watch.finished_waits
 -- other: read at each step of a rollout whose script reboots; reads the running nodes
 WITH awaited AS MATERIALIZED (

@@ -165,11 +165,15 @@ SELECT w.workflow_id, w.subject, w.command_id, w.tries, w.data::text AS data, to
  ORDER BY w.subject LIMIT :at_most::bigint;
 
 -- name: rollouts.start
--- other: under the rollout's lock; a retry keeps the requirements that a drained host missed before its first change
+-- other: under the rollout's lock; a retry keeps what a node lacked before its first change: its conditions, and the
+-- requirements that a drained host missed
 UPDATE workflows w
    SET state = 'running', started_at = compute_now(), tries = w.tries + 1, command_id = begun.command_id,
        data = (w.data - 'reboot_due_ms')
-              || CASE WHEN w.data -> 'first_change_ms' IS NULL THEN begun.data::jsonb
+              || CASE WHEN w.data -> 'first_change_ms' IS NULL
+                      THEN begun.data::jsonb || (
+                        SELECT jsonb_strip_nulls(jsonb_build_object('conditions_before', jsonb_agg(d.type)))
+                          FROM node_conditions d WHERE d.node_id = w.subject AND d.status = 'true')
                       ELSE begun.data::jsonb - 'missed_before' END,
        reason = '', message = '', revision = :revision
   FROM unnest(:workflow_ids::text[], :command_ids::text[], :datas::text[]) AS begun (workflow_id, command_id, data)

@@ -1,0 +1,68 @@
+"""Decide whether a rollout's change has cut a host off from its storage, or whether the storage itself is at fault.
+
+Only other hosts can tell the two apart. While they cannot, the rollout waits, and blames nobody.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from bettercompute.rollouts.failing_vms import HUNG_MS
+
+__all__: list[str] = []
+
+# Hosts notice the same outage, and its end, within this time of each other.
+_SPREAD_MS: Final = 2 * 60_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StorageLoss:
+    """A connected host that has lost a pool or its own disks since the rollout began."""
+
+    node_id: str
+    pools: Sequence[str]
+    """The pools in which it has disks. Its condition does not say which one it has lost. Empty: the loss is local."""
+    sign: str
+    """The condition, or the reason of its VMs, that shows the loss."""
+    since_ms: int
+    follows_change: bool
+    """The loss began during the host's turn in the rollout, or in the watch time after it."""
+    workflow_id: str | None
+    """Set if the rollout must judge the loss: it follows a change that has succeeded, and the host is still watched."""
+    unexplained_since_ms: int
+    """The latest of the loss, the end of the host's turn, and the last time when the pool was at fault."""
+    must_start_vms: bool
+    """The host has rebooted, or its VMs are down. It may need long to show that it has its storage back."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StorageLosses:
+    """All losses that a rollout sees."""
+
+    losses: Sequence[StorageLoss] = ()
+    down_pools: Collection[str] = ()
+    """The pools of those losses that no host reaches."""
+
+    def is_pool_at_fault(self, loss: StorageLoss) -> bool:
+        """Return whether no host reaches the pool, or a host has lost it at the same time without the change."""
+        return any(pool in self.down_pools for pool in loss.pools) or any(
+            not other.follows_change and _is_same_outage(loss, other) for other in self.losses
+        )
+
+
+def has_lasted(loss: StorageLoss, *, now_ms: int) -> bool:
+    """Return whether a host has lacked its storage for long enough, with nothing to explain that but its change."""
+    return now_ms - loss.unexplained_since_ms >= (HUNG_MS if loss.must_start_vms else _SPREAD_MS)
+
+
+def describe(loss: StorageLoss) -> str:
+    """Return the message of a host that fails for this loss."""
+    if loss.pools:
+        return f"it has lost a storage pool since its change, and other hosts reach that pool: {loss.sign}"
+    return f"it cannot write to its disks since its change: {loss.sign}"
+
+
+def _is_same_outage(one: StorageLoss, other: StorageLoss) -> bool:
+    return abs(one.since_ms - other.since_ms) <= _SPREAD_MS and any(pool in other.pools for pool in one.pools)

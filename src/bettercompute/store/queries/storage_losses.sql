@@ -1,0 +1,62 @@
+-- Hosts that have lost their storage while a rollout runs.
+
+-- name: storage_losses.list
+-- other: read at each step; begins at the few hosts without storage, not at the many changed ones
+WITH signs AS (
+  SELECT node_id, type AS sign, changed_at AS since, type = 'PoolUnreachable' AS is_of_pool, false AS are_vms_down
+    FROM node_conditions
+   WHERE status = 'true' AND type IN ('PoolUnreachable', 'HostDiskFull', 'HostUnfit')
+     AND (type <> 'HostUnfit' OR reason = 'no-folder')
+   UNION ALL
+  -- Only a host with a running guest probes its pool. Without one, failed starts are the sign.
+  SELECT o.node_id, o.cause, min(o.since), true, true FROM outages o
+   WHERE o.until IS NULL AND o.cause = 'pool-unreachable'
+   GROUP BY o.node_id, o.cause
+  HAVING (SELECT true FROM pool_attachments t
+           WHERE t.node_id = o.node_id AND NOT t.released
+             AND (SELECT i.state = 'running' FROM instances i WHERE i.allocation_id = t.allocation_id) LIMIT 1) IS NULL),
+losses AS MATERIALIZED (
+  SELECT s.*, ARRAY (
+           SELECT DISTINCT (SELECT d.pool FROM pool_disks d WHERE d.disk_id = t.disk_id) FROM pool_attachments t
+            WHERE s.is_of_pool AND t.node_id = s.node_id AND NOT t.released) AS pools
+    FROM signs s
+   WHERE s.since >= at_ms(:since_ms::bigint) AND (SELECT n.state = 'connected' FROM nodes n WHERE n.node_id = s.node_id))
+SELECT l.node_id, l.pools, l.sign, to_ms(l.since) AS since_ms, w.follows_change IS TRUE AS follows_change,
+       CASE WHEN w.follows_change AND w.is_watched THEN w.workflow_id END AS workflow_id,
+       greatest(to_ms(l.since), to_ms(w.ended_at), (w.data ->> 'pool_at_fault_ms')::bigint) AS unexplained_since_ms,
+       l.are_vms_down OR (SELECT s.seen_before_boot >= w.changed_at - ms(:hung_ms)
+                            FROM node_sessions s WHERE s.node_id = l.node_id) IS TRUE AS must_start_vms
+  FROM losses l
+  LEFT JOIN LATERAL (
+    SELECT workflow_id, type, data, ended_at, changed_at,
+           -- The retry of a spec ends as `unchanged`, because the first attempt has published it.
+           (state = 'succeeded' OR state = 'skipped' AND reason = 'unchanged' AND changed_at < started_at)
+           AND NOT forgiven AS is_watched,
+           l.since BETWEEN changed_at AND coalesce(greatest(ended_at, soak_restarted_at), compute_now()) + ms(:watch_ms)
+                                          + CASE WHEN canary THEN ms(:soak_ms) ELSE ms(0) END AS follows_change
+      FROM workflows, coalesce(at_ms((data ->> 'first_change_ms')::bigint), started_at) AS changed_at
+     WHERE rollout_id = :rollout_id AND subject = l.node_id LIMIT 1) w ON true
+ -- A restart of bcd makes an old condition look new.
+ WHERE (w.data -> 'conditions_before' ? l.sign) IS NOT TRUE
+   -- A drained host's own disks have passed its check, and the next drain may fill them.
+   AND CASE WHEN l.is_of_pool THEN l.pools <> '{}' ELSE w.follows_change AND w.type <> 'drain' END
+ ORDER BY l.node_id, l.sign;
+
+-- name: storage_losses.down_pools
+-- other: read only while a host lacks a pool; stops at the first host that runs a VM there and does not complain
+SELECT p.name FROM unnest(:pools::text[]) AS p (name)
+ WHERE (SELECT true FROM pool_hosts h
+         WHERE h.pool = p.name
+           AND (SELECT n.state = 'connected' FROM nodes n WHERE n.node_id = h.node_id)
+           AND (SELECT c.status = 'true' FROM node_conditions c
+                 WHERE c.node_id = h.node_id AND c.type = 'PoolUnreachable') IS NOT TRUE
+           AND (SELECT true FROM pool_attachments t
+                 WHERE t.node_id = h.node_id AND NOT t.released
+                   AND (SELECT d.pool = p.name FROM pool_disks d WHERE d.disk_id = t.disk_id)
+                   AND (SELECT i.state = 'running' FROM instances i WHERE i.allocation_id = t.allocation_id) LIMIT 1)
+         LIMIT 1) IS NULL;
+
+-- name: storage_losses.excuse
+-- other: under the rollout's lock; a condition leaves no row when it ends, so nothing else remembers a pool's outage
+UPDATE workflows SET data = data || jsonb_build_object('pool_at_fault_ms', :now_ms::bigint)
+ WHERE workflow_id = ANY (:workflow_ids::text[]);

@@ -1,0 +1,215 @@
+"""A rollout tells a host that its script has cut off from a pool that is down. The test plays the hosts."""
+
+import pytest
+
+from bettercompute.protocol import capabilities, messages
+from bettercompute.services.capacity import room
+from bettercompute.store import instances, nodes
+from tests.instances import played_pool
+from tests.instances.made_up_hosts import add_node, host_room
+from tests.instances.patching import Patching
+from tests.instances.reporting_plane import status
+from tests.instances.shop import api_context, context, folder, shop, store  # noqa: F401 - fixtures
+from tests.migration.played_reboots import reboot, report
+
+# ruff: noqa: F811 - fixtures
+
+HOSTS = ("h1", "h2", "h3")
+SOAK = {"canary": "1", "soak_ms": 60_000}
+
+
+@pytest.fixture
+async def patching(shop):
+    """Each host runs a VM in the pool. The node `other` has nothing to do with it."""
+    for node_id in ("h3", "other"):
+        await add_node(shop.database, node_id)
+    claims = capabilities.labels(one for one in capabilities.CAPABILITIES if one.startswith("instance."))
+    async with shop.database.transaction() as transaction:
+        for node_id in HOSTS:
+            await nodes.change_labels(transaction, node_id=node_id, source=nodes.SYSTEM, wanted=claims)
+    await shop.database.query("UPDATE node_sessions SET boot_id = node_id")
+    await shop.ask("POST", "capacity/enable", {"node_ids": ["h3"]})
+    await played_pool.add(shop, HOSTS)
+    await report(shop, servers=["192.0.2.254"])
+    for node_id in HOSTS:
+        await sign(shop, node_id)
+        await run_vm(shop, f"on-{node_id}", node_id)
+    return Patching(shop, None)
+
+
+async def run_vm(shop, name, node_id):
+    await shop.order(name, node_id=node_id, pool=played_pool.POOL, runs=False)
+    for _ in range(2):
+        await played_pool.let_agent_work(shop)
+        async with shop.database.transaction() as transaction:
+            await room.mark(transaction, [node_id])
+        await shop.work()
+        await sign(shop, node_id)
+    assert (await shop.ask("GET", f"instances/{name}"))["state"] == "running"
+
+
+async def sign(shop, node_id, *, without_pool=""):
+    """Let a host report that it cannot start the named VM, and the others as they are meant to be."""
+    await shop.turn_to(shop.now_ms + 1_000)
+    statuses = []
+    for one in await instances.of_host(shop.database, node_id, statuses=()):
+        reason = "pool-unreachable" if one.entry.name == without_pool else ""
+        state = messages.INSTANCE_STATE_FAILED if reason else one.entry.state
+        disks = played_pool.disks_of(one.entry)
+        statuses.append(status(one.entry, state, made=True, layout=1, reason=reason, pool=disks))
+    await shop.signs(node_id, *statuses, at_ms=shop.now_ms, room=host_room(), knows_assignments=True)
+
+
+async def lose(shop, *node_ids, condition="PoolUnreachable", reason=""):
+    await shop.turn_to(shop.now_ms + 1_000)
+    await shop.database.query(
+        "INSERT INTO node_conditions (node_id, type, source, status, reason)"
+        " SELECT unnest($1::text[]), $2, 'daemon', 'true', $3",
+        node_ids,
+        condition,
+        reason,
+    )
+
+
+async def regain(shop, *node_ids):
+    await shop.database.query("DELETE FROM node_conditions WHERE node_id = ANY ($1::text[])", node_ids)
+
+
+async def change_h1(patching, node_ids=HOSTS, **fields):
+    """Run the script on h1. The next node may start a minute later."""
+    await patching.shop.turn_to(patching.shop.now_ms + 1_000)
+    await patching.begin_script(node_ids, drain=False, **{"max_concurrency": "1", "pause_ms": 60_000} | fields)
+    await patching.end_script("h1", 5)
+
+
+async def outcome(patching, after_s):
+    await patching.work()
+    await patching.work(after_s=after_s)
+    return await patching.state(), sorted(await patching.scripts())
+
+
+@pytest.mark.parametrize("fields", [{}, SOAK])
+async def test_a_host_that_alone_loses_its_pool_halts_the_rollout(shop, patching, fields):
+    await change_h1(patching, **fields)
+    await lose(shop, "h1")
+    assert await outcome(patching, 119) == ("running", [])
+    assert await outcome(patching, 2) == ("halted", [])
+    assert (await patching.node()).startswith("failed unhealthy: it has lost a storage pool since its change")
+
+
+async def test_hosts_that_the_script_has_cut_off_do_not_excuse_each_other(shop, patching):
+    await change_h1(patching, max_concurrency="2")
+    await patching.end_script("h2", 5)
+    await lose(shop, "h1", "h2")
+    assert await outcome(patching, 121) == ("halted", [])
+
+
+async def test_a_host_that_was_cut_off_before_the_rollout_excuses_nothing(shop, patching):
+    await lose(shop, "h3")
+    await change_h1(patching)
+    await lose(shop, "h1")
+    assert await outcome(patching, 121) == ("halted", [])
+
+
+async def test_a_host_that_cannot_start_its_vms_in_the_pool_halts_the_rollout(shop, patching):
+    await change_h1(patching)
+    await sign(shop, "h1", without_pool="on-h1")
+    assert await outcome(patching, 590) == ("running", [])
+    assert await outcome(patching, 11) == ("halted", [])
+
+
+@pytest.mark.parametrize(("condition", "reason"), [("HostDiskFull", "disk-full"), ("HostUnfit", "no-folder")])
+async def test_a_host_that_loses_its_own_disks_halts_the_rollout(shop, patching, condition, reason):
+    await change_h1(patching)
+    await lose(shop, "h1", condition=condition, reason=reason)
+    assert await outcome(patching, 121) == ("halted", [])
+
+
+@pytest.mark.parametrize("fields", [{}, SOAK])
+@pytest.mark.parametrize("cut_off", [HOSTS, ("h1", "h3")], ids=["all", "some"])
+@pytest.mark.parametrize("recovers", [True, False])
+async def test_a_fault_of_the_pool_is_awaited_and_the_host_judged_afterwards(shop, patching, fields, cut_off, recovers):
+    await change_h1(patching, **fields)
+    for node_id in cut_off:
+        await lose(shop, node_id)
+        await patching.work(after_s=10)
+    assert await outcome(patching, 3_600) == ("running", [])
+    await regain(shop, *cut_off[1:])
+    assert await outcome(patching, 60) == ("running", [])
+    if recovers:
+        await regain(shop, "h1")
+    assert await outcome(patching, 61) == (("running", ["h2"]) if recovers else ("halted", []))
+
+
+async def test_a_pool_that_goes_down_holds_only_its_hosts_until_an_operator_decides(shop, patching):
+    await change_h1(patching, [*HOSTS, "other"], pause_ms=600_000)
+    await patching.work(after_s=400)
+    await lose(shop, *HOSTS)
+    assert await outcome(patching, 200) == ("running", ["other"])
+    await patching.end_script("other", 5)
+    assert await outcome(patching, 601) == ("running", [])
+    assert await patching.node("h2") == "waiting ceph: pool fast: none of its hosts reaches it"
+    await shop.ask("POST", f"{patching.path}/resume", {"ignore_ceph": True})
+    assert await outcome(patching, 1) == ("running", ["h2"])
+
+
+async def test_ignoring_ceph_also_frees_the_slot_of_a_host_whose_pool_is_down(shop, patching):
+    await change_h1(patching)
+    await lose(shop, *HOSTS)
+    await shop.ask("POST", f"{patching.path}/resume", {"ignore_ceph": True})
+    assert await outcome(patching, 121) == ("running", ["h2"])
+
+
+@pytest.mark.parametrize("cut_off", [HOSTS, ("h1",)], ids=["all", "one"])
+@pytest.mark.parametrize("restarts_bcd", [False, True])
+async def test_a_loss_from_before_the_rollout_holds_nothing(shop, patching, cut_off, restarts_bcd):
+    await lose(shop, *cut_off)
+    await change_h1(patching)
+    if restarts_bcd:
+        await regain(shop, "h1")
+        await lose(shop, "h1")
+    assert await outcome(patching, 121) == ("running", ["h2"])
+
+
+async def test_a_short_loss_fails_no_host(shop, patching):
+    await change_h1(patching)
+    await lose(shop, "h1")
+    await patching.work(after_s=90)
+    await regain(shop, "h1")
+    assert await outcome(patching, 31) == ("running", ["h2"])
+
+
+async def test_a_pool_may_be_late_after_a_reboot(shop, patching):
+    await change_h1(patching)
+    await shop.database.query("UPDATE commands SET sent_boot_id = node_id")
+    await reboot(shop, "h1", "second")
+    await lose(shop, "h1")
+    assert await outcome(patching, 590) == ("running", [])
+    await regain(shop, "h1")
+    assert await outcome(patching, 11) == ("running", ["h2"])
+
+
+@pytest.mark.parametrize(
+    ("node_id", "after_s", "fields"),
+    [("h3", 0, {}), ("h1", 301, {}), ("h1", 0, {"watch_ms": 0})],
+    ids=["an unchanged host", "after the watch", "without a watch"],
+)
+async def test_an_unrelated_loss_neither_halts_nor_holds_the_rollout(shop, patching, node_id, after_s, fields):
+    await change_h1(patching, pause_ms=400_000, **fields)
+    await patching.work(after_s=after_s)
+    await lose(shop, node_id)
+    assert await outcome(patching, 401) == ("running", ["h2"])
+
+
+async def test_one_failed_start_beside_a_running_vm_holds_nothing(shop, patching):
+    await run_vm(shop, "second", "h1")
+    await change_h1(patching)
+    await sign(shop, "h1", without_pool="second")
+    assert await outcome(patching, 601) == ("running", ["h2"])
+
+
+@pytest.mark.parametrize(("condition", "reason"), [("HostDiskLow", "disk-low"), ("HostUnfit", "no-uefi")])
+async def test_other_conditions_hold_nothing(shop, patching, condition, reason):
+    await change_h1(patching)
+    await lose(shop, "h1", condition=condition, reason=reason)
+    assert await outcome(patching, 121) == ("running", ["h2"])
