@@ -2,9 +2,12 @@
 
 import pytest
 
+from bettercompute.cli.rollouts import _describe_next
+from bettercompute.controllers.rollouts import RolloutController
 from bettercompute.protocol import capabilities, messages
 from bettercompute.services.capacity import room
 from bettercompute.store import instances, nodes
+from bettercompute.store.database import Transaction
 from tests.instances import played_pool
 from tests.instances.made_up_hosts import add_node, host_room
 from tests.instances.patching import Patching
@@ -37,8 +40,8 @@ async def patching(shop):
     return Patching(shop, None)
 
 
-async def run_vm(shop, name, node_id):
-    await shop.order(name, node_id=node_id, pool=played_pool.POOL, runs=False)
+async def run_vm(shop, name, node_id, pool=played_pool.POOL):
+    await shop.order(name, node_id=node_id, pool=pool, runs=False)
     for _ in range(2):
         await played_pool.let_agent_work(shop)
         async with shop.database.transaction() as transaction:
@@ -46,6 +49,12 @@ async def run_vm(shop, name, node_id):
         await shop.work()
         await sign(shop, node_id)
     assert (await shop.ask("GET", f"instances/{name}"))["state"] == "running"
+
+
+async def ask_vm(shop, name, node_id, action):
+    await shop.ask("POST", f"instances/{name}/{action}")
+    await shop.work()
+    await sign(shop, node_id)
 
 
 async def sign(shop, node_id, *, without_pool=""):
@@ -153,8 +162,31 @@ async def test_a_pool_that_goes_down_holds_only_its_hosts_until_an_operator_deci
     assert await outcome(patching, 1) == ("running", ["h2"])
 
 
-async def test_ignoring_ceph_also_frees_the_slot_of_a_host_whose_pool_is_down(shop, patching):
+@pytest.mark.parametrize(
+    ("cut_off", "why"), [(HOSTS, "none of its hosts reaches it"), (("h1", "h3"), "unchanged hosts have lost it too")]
+)
+async def test_the_wait_for_a_changed_hosts_pool_names_both(shop, patching, cut_off, why):
     await change_h1(patching)
+    await lose(shop, *cut_off)
+    assert await outcome(patching, 121) == ("running", [])
+    assert await patching.node("h2") == f"waiting ceph: the changed host h1 has lost pool fast, and {why}"
+
+
+@pytest.mark.parametrize("is_last", [False, True])
+async def test_rollouts_show_says_how_to_end_the_wait_for_a_pool(shop, patching, is_last):
+    await change_h1(patching, ["h1", "h2"], pause_ms=0 if is_last else 60_000)
+    await lose(shop, *HOSTS)
+    if is_last:
+        await patching.end_script("h2", 5)
+    assert await outcome(patching, 121) == ("running", [])
+    shown = _describe_next(None, await shop.ask("GET", patching.path))
+    assert "h1 has lost pool fast" in shown
+    assert "--ignore-ceph" in shown
+
+
+@pytest.mark.parametrize("fields", [{}, SOAK])
+async def test_ignoring_ceph_also_frees_the_slot_of_a_host_whose_pool_is_down(shop, patching, fields):
+    await change_h1(patching, **fields)
     await lose(shop, *HOSTS)
     await shop.ask("POST", f"{patching.path}/resume", {"ignore_ceph": True})
     assert await outcome(patching, 121) == ("running", ["h2"])
@@ -213,3 +245,87 @@ async def test_other_conditions_hold_nothing(shop, patching, condition, reason):
     await change_h1(patching)
     await lose(shop, "h1", condition=condition, reason=reason)
     assert await outcome(patching, 121) == ("running", ["h2"])
+
+
+async def test_a_host_that_was_cut_off_before_its_turn_may_fail_to_start_its_vms(shop, patching):
+    await lose(shop, "h1")
+    await change_h1(patching)
+    await regain(shop, "h1")
+    await sign(shop, "h1", without_pool="on-h1")
+    assert await outcome(patching, 601) == ("running", ["h2"])
+
+
+async def test_a_pool_of_stopped_vms_excuses_nothing(shop, patching):
+    await shop.database.query(
+        "INSERT INTO pools (name, ceph_pool, agents, size_bytes, seal_to, fsid, fullness, created_by, server_addresses)"
+        " SELECT 'cold', 'cold', agents, size_bytes, seal_to, fsid, fullness, created_by, server_addresses FROM pools"
+    )
+    await shop.ask("POST", "capacity/h1/pools", {"pool": "cold", "address": "192.0.2.1"})
+    await run_vm(shop, "archive", "h1", "cold")
+    await ask_vm(shop, "archive", "h1", "stop")
+    await change_h1(patching)
+    await lose(shop, "h1")
+    assert await outcome(patching, 121) == ("halted", [])
+
+
+async def test_a_script_reads_only_the_pool_hosts_whose_turn_is_near(shop, patching, monkeypatch):
+    read_ids = set()
+    fetch = Transaction.fetch
+
+    async def recording_fetch(self, name, /, **arguments):
+        rows = await fetch(self, name, **arguments)
+        read_ids.update(row["node_id"] for row in rows if {"node_id", "address"} <= set(row.keys()))
+        return rows
+
+    await change_h1(patching, ["h1", "h2"])
+    await shop.turn_to(shop.now_ms + 61_000)
+    monkeypatch.setattr(Transaction, "fetch", recording_fetch)
+    await RolloutController(shop.context).reconcile()
+    assert (await patching.scripts(), read_ids) == (["h2"], {"h2"})
+
+
+async def drain_and_change_h1(shop, patching):
+    """Take h1 through its turn, and run a VM there again. The drain of h2 may begin a minute later."""
+    await ask_vm(shop, "on-h1", "h1", "stop")
+    await patching.begin_script(HOSTS, drain=True, max_concurrency="1", pause_ms=60_000)
+    await patching.end_script("h1", 5)
+    await patching.work(after_s=301)
+    assert await patching.end_check()
+    assert (await patching.node()).startswith("succeeded")
+    await ask_vm(shop, "on-h1", "h1", "start")
+
+
+async def test_a_drained_host_that_alone_loses_its_pool_is_disabled(shop, patching):
+    await drain_and_change_h1(shop, patching)
+    await lose(shop, "h1")
+    assert await outcome(patching, 119) == ("running", [])
+    assert (await patching.node("h2")).startswith("waiting changed-nodes")
+    assert await outcome(patching, 2) == ("halted", [])
+    assert (await patching.node()).startswith("failed unhealthy: it has lost a storage pool since its change")
+    assert await patching.enabled() == ["h2", "h3"]
+
+
+async def test_a_drained_host_stays_enabled_through_an_outage_of_its_pool(shop, patching):
+    await drain_and_change_h1(shop, patching)
+    await lose(shop, *HOSTS)
+    assert await outcome(patching, 3_600) == ("running", [])
+    assert await patching.enabled() == list(HOSTS)
+    await regain(shop, *HOSTS)
+    await patching.work()
+    assert (await patching.node("h2")).startswith("running")
+
+
+async def test_a_host_that_is_still_being_drained_counts_as_unchanged(shop, patching):
+    await drain_and_change_h1(shop, patching)
+    await patching.work(after_s=61)
+    assert (await patching.node("h2")).startswith("running")
+    await lose(shop, "h1", "h2")
+    await outcome(patching, 121)
+    assert (await patching.node()).startswith("succeeded")
+
+
+async def test_a_full_disk_does_not_fail_a_drained_host(shop, patching):
+    await drain_and_change_h1(shop, patching)
+    await lose(shop, "h1", condition="HostDiskFull", reason="disk-full")
+    await outcome(patching, 121)
+    assert (await patching.node()).startswith("succeeded")

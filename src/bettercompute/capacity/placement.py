@@ -89,7 +89,7 @@ SPREAD_GROUP: Final = "spread-group"
 # What to do if no host is even considered. For the other reasons, the refusal's numbers say what would fit.
 _FIXES: Final = {
     DISABLED: "`better-compute capacity enable NODE` lets a node host instances",
-    REBOOTING: "try again when a rollout has finished with the host",
+    REBOOTING: "try again when a rollout has finished with the host, and any reboot that it has scheduled is over",
     NOT_REPORTED: "a host reports its capacity within seconds, unless it is closed or waits for approvers",
     RUNTIME: "install libvirt and a current bcd on a host, or ask for another runtime",
     CPU_LEVEL: "choose another image, add a newer host, or raise the model with `better-compute capacity cpu-model`",

@@ -182,7 +182,7 @@ class RolloutWatch:
     def _report_wait_for_ceph(self) -> None:
         why = self.rollout["message"] if self.rollout["waits_for"] == "ceph" else ""
         if why and why != self._reported_ceph:
-            output.note(output.one_line(f"waiting for Ceph: {why}"))
+            output.note(output.one_line(f"waiting for Ceph: {why}; {ignore_ceph_hint(self.rollout)}"))
         self._reported_ceph = why
 
 
@@ -240,16 +240,22 @@ def _ended_count(rollout: dict[str, Any]) -> int:
     return int(rollout["nodes"]["total"] - rollout["nodes"]["waiting"] - rollout["nodes"]["running"])
 
 
+def ignore_ceph_hint(rollout: dict[str, Any]) -> str:
+    """Say how to end a wait for an unhealthy Ceph cluster, which has no time limit."""
+    command = f"better-compute rollouts resume {rollout['rollout_id']} --ignore-ceph"
+    return f"`{command}` goes on even if Ceph is unhealthy, but VMs may hang"
+
+
 def has_caught_up(rollout: dict[str, Any]) -> bool:
     """Return whether a rollout that follows a selector has processed each of its connected nodes.
 
     `away` counts the waiting nodes that are offline. `waits_for` says why no node is starting: it is empty if one can
-    start, and `changed-nodes` while changed nodes or their VMs have yet to return.
+    start, and `changed-nodes` or `ceph` while changed nodes, their VMs or their storage have yet to return.
     """
     nodes = rollout["nodes"]
     return (
         rollout.get("follows") is not None
-        and rollout["waits_for"] not in {"", "changed-nodes"}
+        and rollout["waits_for"] not in {"", "changed-nodes", "ceph"}
         and not nodes["running"]
         and nodes["waiting"] == nodes["away"]
     )

@@ -27,6 +27,7 @@ from bettercompute.cli.rollout_watch import (
     describe_step,
     follow_own_rollout,
     has_caught_up,
+    ignore_ceph_hint,
     resume_hint,
 )
 from bettercompute.cli.run import RunOptions, begin_rollout, request_body
@@ -424,6 +425,8 @@ def _describe_next(client: ApiClient, rollout: dict[str, Any]) -> str:
             f"next node: when one {'connects or ' if rollout['nodes']['waiting'] else ''}comes to match; "
             f"{_describe_halt(rollout)}; `better-compute rollouts cancel {rollout_id}` ends it"
         )
+    if rollout["waits_for"] == "ceph" and not rollout["nodes"]["waiting"]:
+        return f"every node was started, but {rollout['message']}; {ignore_ceph_hint(rollout)}"
     moment = f"{local(rollout['waits_until'])} ({relative(rollout['waits_until'])})" if rollout["waits_until"] else ""
     match rollout["waits_for"]:
         case "approval":
@@ -433,7 +436,7 @@ def _describe_next(client: ApiClient, rollout: dict[str, Any]) -> str:
         case "recovery":
             when = "when you resume it, or the database turns out to have lost nothing: better-compute recovery list"
         case "ceph":
-            when = f"when Ceph can spare a server ({rollout['message']})"
+            when = f"when Ceph can spare a server ({rollout['message']}); {ignore_ceph_hint(rollout)}"
         case "failover":
             when = f"when the failover has finished ({rollout['message']})"
         case "changed-nodes":

@@ -12,7 +12,7 @@ The watch goes on while a rollout is paused or halted, so that no harm is missed
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TypeAlias
 
 from bettercompute.rollouts import draining, failing_vms, soak, storage_losses
@@ -32,6 +32,21 @@ __all__ = ["remember_faults", "watched_progress"]
 
 AfterHarm: TypeAlias = Callable[[Transaction, StoredRollout, Sequence[str]], Awaitable[Mapping[str, str]]]
 """Gets the ids of the nodes that have just failed after their change, and returns what to append to their messages."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _HostHealth:
+    """What the VMs and the storage of the changed hosts show, by node id."""
+
+    failed: dict[str, EndedNode]
+    in_doubt: dict[str, str]
+    """The workflows of the hosts that keep their slots until their VMs or their storage are back."""
+    pool_faults: dict[str, str]
+    """Why a host is not to blame for the loss of its pool."""
+
+    def excuses_pool(self, node_id: str) -> bool:
+        """Return whether a canary's soak must ignore its unreachable pool."""
+        return node_id in self.in_doubt or node_id in self.pool_faults
 
 
 async def healthiest_first(
@@ -71,34 +86,30 @@ async def fail_crashed_hosts(transaction: Transaction, rollout: StoredRollout, *
     that crashes under VMs shows only later.
     """
     has_rebooted = await _fail_rebooted_nodes(transaction, rollout, after_harm=after_harm)
-    unhealthy_ids, _ = await _fail_unhealthy_hosts(transaction, rollout, after_harm=after_harm)
-    return has_rebooted or bool(unhealthy_ids)
+    health = await _fail_unhealthy_hosts(transaction, rollout, after_harm=after_harm)
+    return has_rebooted or bool(health.failed)
 
 
 async def _fail_unhealthy_hosts(
     transaction: Transaction, rollout: StoredRollout, *, after_harm: AfterHarm | None
-) -> tuple[set[str], dict[str, str]]:
-    """Fail the changed hosts whose VMs fail, or that have lost their storage.
-
-    Return their node ids, and by node id the workflows of the hosts that are in doubt.
-    """
+) -> _HostHealth:
+    """Fail the changed hosts whose VMs fail, or that have lost their storage."""
     hosts = await stored_failing_vms.on_changed_hosts(transaction, rollout)
-    cut_off, in_doubt = await _judge_storage_losses(transaction, rollout)
-    unhealthy = cut_off | _unhealthy_hosts(rollout, hosts)
-    await _record_harm(transaction, rollout, unhealthy, after_harm=after_harm)
-    return set(unhealthy), in_doubt | _hosts_awaiting_vms(hosts)
+    storage = await _judge_storage_losses(transaction, rollout)
+    failed = storage.failed | _unhealthy_hosts(rollout, hosts)
+    await _record_harm(transaction, rollout, failed, after_harm=after_harm)
+    return replace(storage, failed=failed, in_doubt=storage.in_doubt | _hosts_awaiting_vms(hosts))
 
 
-async def _judge_storage_losses(
-    transaction: Transaction, rollout: StoredRollout
-) -> tuple[dict[str, EndedNode], dict[str, str]]:
-    """Return by node id the failures of hosts that their change has cut off, and the workflows of those in doubt."""
+async def _judge_storage_losses(transaction: Transaction, rollout: StoredRollout) -> _HostHealth:
+    """Decide for each changed host without its storage whether the change or the pool is at fault."""
     found = await stored_losses.during(transaction, rollout)
-    failed, in_doubt, excused_ids = {}, {}, []
+    failed, in_doubt, pool_faults, excused_ids = {}, {}, {}, []
     for loss in found.losses:
         if (workflow_id := loss.workflow_id) is None:
             continue
-        if found.is_pool_at_fault(loss):
+        if why := found.why_pool_is_at_fault(loss):
+            pool_faults[loss.node_id] = why
             excused_ids.append(workflow_id)
             if not rollout.ignores_ceph:
                 in_doubt[loss.node_id] = workflow_id
@@ -110,7 +121,7 @@ async def _judge_storage_losses(
         else:
             in_doubt[loss.node_id] = workflow_id
     await stored_losses.excuse(transaction, excused_ids, now_ms=rollout.now_ms)
-    return failed, in_doubt
+    return _HostHealth(failed=failed, in_doubt=in_doubt, pool_faults=pool_faults)
 
 
 async def _fail_rebooted_nodes(
@@ -146,7 +157,7 @@ async def watched_progress(
     """
     if rollout.type != WorkflowType.DRAIN:  # drained hosts were looked at before their turns took a step
         await _fail_rebooted_nodes(transaction, rollout, after_harm=after_harm)
-    unhealthy_ids, in_doubt = await _fail_unhealthy_hosts(transaction, rollout, after_harm=after_harm)
+    health = await _fail_unhealthy_hosts(transaction, rollout, after_harm=after_harm)
     progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
     # `watch_ms` is the time after its change in which a node's disconnect counts against the rollout.
     return_ms = return_within_ms(rollout.watch_ms)
@@ -171,7 +182,7 @@ async def watched_progress(
             if not _is_soaking(rollout, progress, changed_for_ms=canary.changed_for_ms):
                 continue
             # The result is either the canary's failure, or what to remember about it for the next step.
-            judged = soak.excuse_late_pool(canary) if canary.node_id in in_doubt else canary
+            judged = soak.excuse_late_pool(canary) if health.excuses_pool(canary.node_id) else canary
             verdict = soak.judge(memory, judged, soak_ms=rollout.soak_ms)
             if isinstance(verdict, EndWorkflow):
                 failed[canary.node_id] = EndedNode(
@@ -184,8 +195,8 @@ async def watched_progress(
     if lost or failed or updated_memories:
         progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
     awaited = await rollout_watch.awaiting_reboot(transaction, rollout, except_ids=offline_ids)
-    failed_ids = {*unhealthy_ids, *lost, *failed}
-    recovering_ids = {in_doubt[node_id] for node_id in in_doubt.keys() - failed_ids}.difference(offline_ids)
+    failed_ids = {*health.failed, *lost, *failed}
+    recovering_ids = {health.in_doubt[node_id] for node_id in health.in_doubt.keys() - failed_ids} - set(offline_ids)
     counted_ids = [*offline_ids, *awaited, *recovering_ids]
     resting, pause_ends_ms = await rollout_watch.resting(transaction, rollout, except_ids=counted_ids)
     first_end_ms = min(filter(None, [pause_ends_ms, *awaited.values()]), default=None)
@@ -193,6 +204,7 @@ async def watched_progress(
         progress,
         offline=len(offline_ids),
         recovering=len(recovering_ids),
+        pool_fault="" if rollout.ignores_ceph else min(health.pool_faults.values(), default=""),
         resting=resting + len(awaited),
         pause_ends_ms=first_end_ms,
     )

@@ -391,6 +391,8 @@ class RolloutController:
             case EndCanaries():
                 await followers.end_canaries(transaction, rollout_id=rollout.rollout_id)
                 return True
+            case WaitToStart(WaitsFor.CHANGED_NODES) if progress.pool_fault:
+                await self._wait(transaction, rollout, WaitsFor.CEPH, until_ms=None, message=progress.pool_fault)
             case WaitToStart(waits_for, until_ms):
                 # Stop waiting for nodes that an operator has removed (`nodes forget`). This reads all waiting nodes.
                 is_stuck = waits_for in _WAITS_FOR_NODES and not progress.running

@@ -60,7 +60,7 @@ class WaitsFor(StrEnum):
     MATCHES = "matches"
     """A follower has given a turn to every node that matches."""
     CEPH = "ceph"
-    """The next node runs a Ceph monitor or OSD, and the cluster cannot spare it now."""
+    """The next node runs a Ceph monitor or OSD, and the cluster cannot spare it now. Or a storage pool is down."""
     FAILOVER = "failover"
     """A VM waits for capacity to fail over, so no host of its pool is drained."""
 
@@ -121,6 +121,8 @@ class RolloutProgress:
     """Nodes that disconnected soon after their change. Each keeps its slot until it is back or has failed."""
     recovering: int = 0
     """Changed hosts whose VMs or storage are not back. Each keeps its slot until they are, or the host has failed."""
+    pool_fault: str = ""
+    """Why one of those hosts waits for its storage pool. Unlike the other waits for them, this one has no limit."""
     resting: int = 0
     """Nodes that have finished, and keep their slot for the configured pause, or for a failed script's reboot."""
     pause_ends_ms: int | None = None

@@ -23,7 +23,7 @@ class StorageLoss:
 
     node_id: str
     pools: Sequence[str]
-    """The pools in which it has disks. Its condition does not say which one it has lost. Empty: the loss is local."""
+    """The pools that its VMs need now. Its condition does not say which one it has lost. Empty: the loss is local."""
     sign: str
     """The condition, or the reason of its VMs, that shows the loss."""
     since_ms: int
@@ -45,11 +45,15 @@ class StorageLosses:
     down_pools: Collection[str] = ()
     """The pools of those losses that no host reaches."""
 
-    def is_pool_at_fault(self, loss: StorageLoss) -> bool:
-        """Return whether no host reaches the pool, or a host has lost it at the same time without the change."""
-        return any(pool in self.down_pools for pool in loss.pools) or any(
-            not other.follows_change and _is_same_outage(loss, other) for other in self.losses
-        )
+    def why_pool_is_at_fault(self, loss: StorageLoss) -> str:
+        """Return what shows that a loss lies with the pool, and not with the host's change. Empty: nothing does."""
+        unchanged = [other for other in self.losses if not other.follows_change and _began_together(loss, other)]
+        for pool in loss.pools:
+            if pool in self.down_pools:
+                return f"the changed host {loss.node_id} has lost pool {pool}, and none of its hosts reaches it"
+            if any(pool in other.pools for other in unchanged):
+                return f"the changed host {loss.node_id} has lost pool {pool}, and unchanged hosts have lost it too"
+        return ""
 
 
 def has_lasted(loss: StorageLoss, *, now_ms: int) -> bool:
@@ -64,5 +68,5 @@ def describe(loss: StorageLoss) -> str:
     return f"it cannot write to its disks since its change: {loss.sign}"
 
 
-def _is_same_outage(one: StorageLoss, other: StorageLoss) -> bool:
-    return abs(one.since_ms - other.since_ms) <= _SPREAD_MS and any(pool in other.pools for pool in one.pools)
+def _began_together(one: StorageLoss, other: StorageLoss) -> bool:
+    return abs(one.since_ms - other.since_ms) <= _SPREAD_MS

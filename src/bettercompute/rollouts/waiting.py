@@ -39,7 +39,7 @@ class NodeWaitsFor(StrEnum):
     RECOVERY = "recovery"
     """The database may have lost commands that the rollout has sent."""
     CEPH = "ceph"
-    """The next node runs a Ceph monitor or OSD, and the cluster cannot spare it now."""
+    """The next node runs a Ceph monitor or OSD, and the cluster cannot spare it now. Or a storage pool is down."""
     FAILOVER = "failover"
     """A VM waits for capacity to fail over, so no host of its pool is drained."""
 

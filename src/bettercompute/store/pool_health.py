@@ -18,6 +18,12 @@ async def list_all(queries: Queries) -> list[PoolHealth]:
     return [PoolHealth(**dict(row)) for row in await queries.fetch("pool_health.get", name=None)]
 
 
+async def host_addresses(queries: Queries, node_ids: Sequence[str]) -> list[tuple[str, str]]:
+    """Return the IP addresses from which these nodes reach their pools, as pairs of node id and address."""
+    rows = await queries.fetch("pool_health.host_addresses", node_ids=list(node_ids))
+    return [(row["node_id"], row["address"]) for row in rows]
+
+
 async def try_lock(transaction: Transaction, name: str) -> PoolHealth | None:
     """Lock a pool and return its current health. None: another transaction has the lock, or the pool is gone."""
     if not await transaction.fetch("pool_health.try_lock", name=name):

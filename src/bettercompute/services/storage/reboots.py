@@ -103,9 +103,8 @@ async def _hosts_of_down_pools(transaction: Transaction, rollout: StoredRollout)
 async def _addresses_of(transaction: Transaction, node_ids: Sequence[str]) -> dict[str, list[str]]:
     """Return for each node the IP addresses at which it may run a monitor or an OSD."""
     addresses = await colocation.addresses_of(transaction, node_ids)
-    for host in await pools.hosts(transaction):
-        if host.node_id in addresses:
-            addresses[host.node_id].append(host.address)
+    for node_id, address in await pool_health.host_addresses(transaction, node_ids):
+        addresses[node_id].append(address)
     return addresses
 
 

@@ -17,6 +17,10 @@ SELECT p.name, p.monitors, p.server_addresses, p.degradation, coalesce(to_ms(p.d
       FROM rollouts WHERE rollout_id = w.rollout_id LIMIT 1) r ON true
  WHERE p.fsid <> '' AND (:name::text IS NULL OR p.name = :name) ORDER BY p.name;
 
+-- name: pool_health.host_addresses
+-- other: read at each step that may start a node; only the nodes whose turn is near
+SELECT node_id, address FROM pool_hosts WHERE node_id = ANY (:node_ids::text[]) ORDER BY node_id, pool;
+
 -- name: pool_health.try_lock
 -- other: keeps two rollouts from each rebooting a server; it does not wait, because the rollout may hold hosts' locks
 SELECT name FROM pools WHERE name = :name FOR NO KEY UPDATE SKIP LOCKED;

@@ -18,7 +18,12 @@ WITH signs AS (
 losses AS MATERIALIZED (
   SELECT s.*, ARRAY (
            SELECT DISTINCT (SELECT d.pool FROM pool_disks d WHERE d.disk_id = t.disk_id) FROM pool_attachments t
-            WHERE s.is_of_pool AND t.node_id = s.node_id AND NOT t.released) AS pools
+            WHERE s.is_of_pool AND t.node_id = s.node_id AND NOT t.released
+              -- Nobody probes a pool for a stopped VM, so such a pool would seem to be down.
+              AND (SELECT i.state IN ('running', 'stopping')
+                          OR (SELECT o.cause = 'pool-unreachable' FROM outages o
+                               WHERE o.instance_id = i.instance_id AND o.until IS NULL)
+                     FROM instances i WHERE i.allocation_id = t.allocation_id)) AS pools
     FROM signs s
    WHERE s.since >= at_ms(:since_ms::bigint) AND (SELECT n.state = 'connected' FROM nodes n WHERE n.node_id = s.node_id))
 SELECT l.node_id, l.pools, l.sign, to_ms(l.since) AS since_ms, w.follows_change IS TRUE AS follows_change,
@@ -33,11 +38,13 @@ SELECT l.node_id, l.pools, l.sign, to_ms(l.since) AS since_ms, w.follows_change 
            (state = 'succeeded' OR state = 'skipped' AND reason = 'unchanged' AND changed_at < started_at)
            AND NOT forgiven AS is_watched,
            l.since BETWEEN changed_at AND coalesce(greatest(ended_at, soak_restarted_at), compute_now()) + ms(:watch_ms)
-                                          + CASE WHEN canary THEN ms(:soak_ms) ELSE ms(0) END AS follows_change
+                                          + CASE WHEN canary THEN ms(:soak_ms) ELSE ms(0) END
+           -- A host that is still being drained has not had its command.
+           AND (NOT data @> '{"phase": "draining"}' OR data ? 'first_change_ms') AS follows_change
       FROM workflows, coalesce(at_ms((data ->> 'first_change_ms')::bigint), started_at) AS changed_at
      WHERE rollout_id = :rollout_id AND subject = l.node_id LIMIT 1) w ON true
- -- A restart of bcd makes an old condition look new.
- WHERE (w.data -> 'conditions_before' ? l.sign) IS NOT TRUE
+ -- A restart of bcd makes an old condition look new, and a reboot turns a lost pool into failed starts.
+ WHERE (w.data -> 'conditions_before' ? CASE WHEN l.is_of_pool THEN 'PoolUnreachable' ELSE l.sign END) IS NOT TRUE
    -- A drained host's own disks have passed its check, and the next drain may fill them.
    AND CASE WHEN l.is_of_pool THEN l.pools <> '{}' ELSE w.follows_change AND w.type <> 'drain' END
  ORDER BY l.node_id, l.sign;
