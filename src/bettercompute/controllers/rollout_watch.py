@@ -1,8 +1,8 @@
 """Watch a rollout's nodes after their change: fail the harmed ones, and count those that still occupy a slot.
 
 A *slot* is one unit of the rollout's concurrency limit. A changed node keeps its slot while it is offline, *recovering*
-because its VMs are not back, or *resting* in the configured pause after its change. A node also rests while its failed
-script may still reboot it.
+because its VMs or its storage are not back, or *resting* in the configured pause after its change. A node also rests
+while its failed script may still reboot it.
 *Canaries* are the nodes that are changed first. During the *soak* that follows, they must stay connected and develop
 no new faults.
 
@@ -11,16 +11,17 @@ The watch goes on while a rollout is paused or halted, so that no harm is missed
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import TypeAlias
 
-from bettercompute.rollouts import draining, failing_vms, soak
+from bettercompute.rollouts import draining, failing_vms, soak, storage_losses
 from bettercompute.rollouts.pace import RolloutProgress, RolloutState, return_within_ms
 from bettercompute.rollouts.soak import CanaryMemory
 from bettercompute.rollouts.workflows import EndWorkflow, WorkflowState, WorkflowType
 from bettercompute.store import capacity, rollout_watch, rollouts
 from bettercompute.store import failing_vms as stored_failing_vms
+from bettercompute.store import storage_losses as stored_losses
 from bettercompute.store.database import Transaction
 from bettercompute.store.failing_vms import ChangedHost
 from bettercompute.store.rollouts import EndedNode, ReadyNode, StoredRollout
@@ -31,6 +32,21 @@ __all__ = ["remember_faults", "watched_progress"]
 
 AfterHarm: TypeAlias = Callable[[Transaction, StoredRollout, Sequence[str]], Awaitable[Mapping[str, str]]]
 """Gets the ids of the nodes that have just failed after their change, and returns what to append to their messages."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _HostHealth:
+    """What the VMs and the storage of the changed hosts show, by node id."""
+
+    failed: dict[str, EndedNode]
+    in_doubt: dict[str, str]
+    """The workflows of the hosts that keep their slots until their VMs or their storage are back."""
+    pool_faults: dict[str, str]
+    """Why a host is not to blame for the loss of its pool."""
+
+    def excuses_pool(self, node_id: str) -> bool:
+        """Return whether a canary's soak must ignore its unreachable pool."""
+        return node_id in self.in_doubt or node_id in self.pool_faults
 
 
 async def healthiest_first(
@@ -64,16 +80,48 @@ async def remember_faults(transaction: Transaction, rollout: StoredRollout, cana
 
 
 async def fail_crashed_hosts(transaction: Transaction, rollout: StoredRollout, *, after_harm: AfterHarm | None) -> bool:
-    """Fail the changed nodes whose VMs fail, or that have rebooted without a command. Return whether there are any.
+    """Fail the changed nodes that are unhealthy, or have rebooted without a command. Return whether there are any.
 
     A drained host is watched until the rollout ends: it is empty during its turn and its soak, so a kernel or a QEMU
     that crashes under VMs shows only later.
     """
     has_rebooted = await _fail_rebooted_nodes(transaction, rollout, after_harm=after_harm)
+    health = await _fail_unhealthy_hosts(transaction, rollout, after_harm=after_harm)
+    return has_rebooted or bool(health.failed)
+
+
+async def _fail_unhealthy_hosts(
+    transaction: Transaction, rollout: StoredRollout, *, after_harm: AfterHarm | None
+) -> _HostHealth:
+    """Fail the changed hosts whose VMs fail, or that have lost their storage."""
     hosts = await stored_failing_vms.on_changed_hosts(transaction, rollout)
-    unhealthy = _unhealthy_hosts(rollout, hosts)
-    await _record_harm(transaction, rollout, unhealthy, after_harm=after_harm)
-    return has_rebooted or bool(unhealthy)
+    storage = await _judge_storage_losses(transaction, rollout)
+    failed = storage.failed | _unhealthy_hosts(rollout, hosts)
+    await _record_harm(transaction, rollout, failed, after_harm=after_harm)
+    return replace(storage, failed=failed, in_doubt=storage.in_doubt | _hosts_awaiting_vms(hosts))
+
+
+async def _judge_storage_losses(transaction: Transaction, rollout: StoredRollout) -> _HostHealth:
+    """Decide for each changed host without its storage whether the change or the pool is at fault."""
+    found = await stored_losses.during(transaction, rollout)
+    failed, in_doubt, pool_faults, excused_ids = {}, {}, {}, []
+    for loss in found.losses:
+        if (workflow_id := loss.workflow_id) is None:
+            continue
+        if why := found.why_pool_is_at_fault(loss):
+            pool_faults[loss.node_id] = why
+            excused_ids.append(workflow_id)
+            if not rollout.ignores_ceph:
+                in_doubt[loss.node_id] = workflow_id
+        elif storage_losses.has_lasted(loss, now_ms=rollout.now_ms):
+            message = storage_losses.describe(loss)
+            failed[loss.node_id] = EndedNode(
+                workflow_id=workflow_id, state=WorkflowState.FAILED, reason="unhealthy", message=message
+            )
+        else:
+            in_doubt[loss.node_id] = workflow_id
+    await stored_losses.excuse(transaction, excused_ids, now_ms=rollout.now_ms)
+    return _HostHealth(failed=failed, in_doubt=in_doubt, pool_faults=pool_faults)
 
 
 async def _fail_rebooted_nodes(
@@ -105,13 +153,11 @@ async def watched_progress(
 ) -> RolloutProgress:
     """Record the failures of changed nodes, and return the progress of a locked rollout.
 
-    A changed node fails if it crashes or stays offline, if its VMs fail, or if it is a canary and fails its soak.
+    A changed node fails if it crashes or stays offline, if its VMs or its storage fail, or if it fails its soak.
     """
     if rollout.type != WorkflowType.DRAIN:  # drained hosts were looked at before their turns took a step
         await _fail_rebooted_nodes(transaction, rollout, after_harm=after_harm)
-    hosts = await stored_failing_vms.on_changed_hosts(transaction, rollout)
-    unhealthy = _unhealthy_hosts(rollout, hosts)
-    await _record_harm(transaction, rollout, unhealthy, after_harm=after_harm)
+    health = await _fail_unhealthy_hosts(transaction, rollout, after_harm=after_harm)
     progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
     # `watch_ms` is the time after its change in which a node's disconnect counts against the rollout.
     return_ms = return_within_ms(rollout.watch_ms)
@@ -132,12 +178,11 @@ async def watched_progress(
     # Read the canaries only if the one that was changed last is still soaking. Otherwise none is.
     if _is_soaking(rollout, progress, changed_for_ms=rollout.now_ms - progress.last_canary_ended_at_ms):
         canaries = await rollout_watch.canaries(transaction, rollout, state=WorkflowState.SUCCEEDED)
-        in_doubt_ids = _recovering_ids(hosts, failed_node_ids=())
         for workflow_id, (memory, canary) in canaries.items():
             if not _is_soaking(rollout, progress, changed_for_ms=canary.changed_for_ms):
                 continue
             # The result is either the canary's failure, or what to remember about it for the next step.
-            judged = soak.excuse_late_pool(canary) if workflow_id in in_doubt_ids else canary
+            judged = soak.excuse_late_pool(canary) if health.excuses_pool(canary.node_id) else canary
             verdict = soak.judge(memory, judged, soak_ms=rollout.soak_ms)
             if isinstance(verdict, EndWorkflow):
                 failed[canary.node_id] = EndedNode(
@@ -150,7 +195,8 @@ async def watched_progress(
     if lost or failed or updated_memories:
         progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
     awaited = await rollout_watch.awaiting_reboot(transaction, rollout, except_ids=offline_ids)
-    recovering_ids = _recovering_ids(hosts, failed_node_ids={*unhealthy, *lost, *failed}).difference(offline_ids)
+    failed_ids = {*health.failed, *lost, *failed}
+    recovering_ids = {health.in_doubt[node_id] for node_id in health.in_doubt.keys() - failed_ids} - set(offline_ids)
     counted_ids = [*offline_ids, *awaited, *recovering_ids]
     resting, pause_ends_ms = await rollout_watch.resting(transaction, rollout, except_ids=counted_ids)
     first_end_ms = min(filter(None, [pause_ends_ms, *awaited.values()]), default=None)
@@ -158,6 +204,7 @@ async def watched_progress(
         progress,
         offline=len(offline_ids),
         recovering=len(recovering_ids),
+        pool_fault="" if rollout.ignores_ceph else min(health.pool_faults.values(), default=""),
         resting=resting + len(awaited),
         pause_ends_ms=first_end_ms,
     )
@@ -184,13 +231,12 @@ def _unhealthy_hosts(rollout: StoredRollout, hosts: Sequence[ChangedHost]) -> di
     }
 
 
-def _recovering_ids(hosts: Sequence[ChangedHost], *, failed_node_ids: Collection[str]) -> set[str]:
-    """Return the workflow ids of the changed hosts that have not failed, but will unless their VMs come back."""
+def _hosts_awaiting_vms(hosts: Sequence[ChangedHost]) -> dict[str, str]:
+    """Return by node id the workflows of the changed hosts that fail unless their VMs come back."""
     return {
-        host.workflow_id
+        host.node_id: host.workflow_id
         for host in hosts
-        if host.node_id not in failed_node_ids
-        and failing_vms.is_host_in_doubt(host.vms, awaited=host.awaited, running=host.running)
+        if failing_vms.is_host_in_doubt(host.vms, awaited=host.awaited, running=host.running)
     }
 
 
