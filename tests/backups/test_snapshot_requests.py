@@ -92,7 +92,10 @@ async def begin_move(site):
 
 async def test_snapshots_migrate_only_between_hosts_that_both_claim_it_and_are_reserved_there(site):
     await carry_out(site, lifecycle.snapshot, name="a")
-    for older, refusal in (("h1", "the bcd of h1 cannot migrate.*--drop-snapshots"), ("h2", "instance.snapshot-move")):
+    for older, refusal in (
+        ("h1", "the bcd of h1 cannot migrate.*--drop-snapshots"),
+        ("h2", "snapshot-move.*--drop-snap"),
+    ):
         for node_id in ("h1", "h2"):
             await report(site, node_id, takes_snapshots=node_id != older)
         with pytest.raises(Refused, match=refusal):

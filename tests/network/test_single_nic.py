@@ -5,6 +5,7 @@ from pathlib import Path
 import asyncpg
 import pytest
 
+from bettercompute.cli.instances.views import summary
 from bettercompute.daemon.instances.guest.network_config import network_config
 from bettercompute.daemon.instances.ports import Seed
 from bettercompute.protocol import capabilities, messages
@@ -65,6 +66,11 @@ async def test_a_new_vm_has_only_the_nics_that_the_api_shows_and_leaves_by_that_
     assert (shown["addresses"], shown["network"], shown["mac_address"]) == (["10.213.0.1"], "back", "52:55:0a:d5:00:01")
     assert nics(await cloud.order("next", "back")) == [("eth0", "10.213.0.3/24", "10.213.0.2")]
     assert "is no gateway for" in await shop.refused("PATCH", "private-networks/back", {"gateway": "10.0.0.1"})
+
+
+async def test_the_command_line_names_each_address_once(cloud, shop):
+    await cloud.order("app", "front", "back")
+    assert summary(await shop.ask("GET", "instances/app")).endswith(" on h1, 10.0.0.1 in front, 10.213.0.1 in back")
 
 
 async def test_only_an_older_host_needs_the_nic_behind_nat(cloud):

@@ -305,8 +305,10 @@ class Outcome:
         reasons = [reason for reason in self.against if reason != DISABLED]
         if not reasons:
             return _FIXES[DISABLED]
+        if CAPABILITY + capabilities.INSTANCE_SNAPSHOT_MOVE in reasons:
+            return "upgrade the bcd of the other hosts, or migrate with --drop-snapshots"
         if any(reason.startswith(CAPABILITY) for reason in reasons):
-            return "upgrade the bcd of a host that lacks the capability, or do without"
+            return "upgrade the bcd of a host that lacks the capability, or leave out the option that needs it"
         return _FIXES.get(reasons[0], "") if len(reasons) == 1 else ""
 
     def refusal(self) -> Refused:

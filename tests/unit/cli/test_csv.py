@@ -24,6 +24,9 @@ MACHINE = dict.fromkeys(("name", "mac", "site", "state", "image", "in_ramdisk", 
 MACHINE |= {"tenant": OWNER, "workflow": {"state": "failed", "reason": REASON}, "labels": {}}
 ERASURE = {"ended_at": TIME, "level": "clear", "asked_by": "ann", "verified": True, "tenant": OWNER}
 ERASURE |= {"disks": [{"serial": "@SUM(A1)", "model": REASON, "method": "zero"}]}
+LINE = dict.fromkeys(("kind", "name", "item", "unit", "per", "currency", "reference", "resource_id", "service"), "")
+LINE |= dict.fromkeys(("plan_version", "vcpus", "memory_bytes", "disk_bytes", "quantity", "price", "cap"), "1")
+LINE |= {"owner": OWNER, "day": "2026-12-24", "line_id": 1, "amount": "-2.50", "covered": False}
 
 
 @pytest.mark.parametrize(
@@ -31,6 +34,7 @@ ERASURE |= {"disks": [{"serial": "@SUM(A1)", "model": REASON, "method": "zero"}]
     [
         ("instances usage --daily", USAGE, {"owner": "'=1+1", "running_ms": "5"}),
         ("bookings list", BOOKING, {"owner": "'=1+1", "notes": REASON, "node_ids": " ".join(NODES), "ends_at": TIME}),
+        ("ledger list", LINE, {"owner": "'=1+1", "amount": "-2.50", "covered": "false"}),
         ("machines list", MACHINE, {"tenant": "'=1+1", "reason": REASON, "power": ""}),
         ("machines erasures m", ERASURE, {"tenant": "'=1+1", "disk": "'@SUM(A1)", "model": REASON, "ended": TIME}),
     ],

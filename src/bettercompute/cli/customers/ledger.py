@@ -217,6 +217,13 @@ def _print_adopted(found: Iterable[Mapping[str, Any]], *, json: bool, wide: bool
     )
 
 
+def _exported(name: str, value: Any) -> object:
+    """Return a field of a ledger line for CSV or a pipe, where a flag is spelled as in JSON."""
+    if isinstance(value, bool):
+        return str(value).lower()
+    return number(value) if name in _NUMERIC_FIELDS else value
+
+
 def _print_lines(
     found: Iterable[Mapping[str, Any]],
     *,
@@ -233,7 +240,7 @@ def _print_lines(
     if csv or not output.on_terminal():
         # `covered`: the price of the shop's order includes the line, so it is not invoiced as an extra.
         names = (*before, *_EXPORTED_FIELDS, *after, "service", "covered")
-        rows = ([number(line[name]) if name in _NUMERIC_FIELDS else line[name] for name in names] for line in found)
+        rows = ([_exported(name, line[name]) for name in names] for line in found)
         output.print_table(names, rows, csv=csv, empty=empty)
         return
     output.print_table(

@@ -25,8 +25,10 @@ def summary(instance: Mapping[str, Any]) -> str:
     if instance["state"] == "deleted":
         return f"{instance['name']}: deleted"
     where = f" on {instance['node_id']}" if instance["node_id"] else ""
-    private = (f"{nic['address'].partition('/')[0]} in {nic['name']}" for nic in instance.get("private_networks", ()))
-    reached_at = (*_first_nic_addresses(instance), *private, *ports_of(instance))
+    private = [(nic["address"].partition("/")[0], nic["name"]) for nic in instance.get("private_networks", ())]
+    # A private-only VM's own address is also its address in a private network.
+    others = [address for address in _first_nic_addresses(instance) if address not in dict(private)]
+    reached_at = (*others, *(f"{address} in {network}" for address, network in private), *ports_of(instance))
     return ", ".join([f"{instance['name']}: {instance['state']}{where}", *reached_at])
 
 
