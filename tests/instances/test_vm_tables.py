@@ -100,7 +100,7 @@ NOT_ABOUT_A_VM = """
     openstack_region outbox_publisher plans pool_fences pool_hosts pool_probes pools port_profiles port_ranges
     price_lists private_news release_pieces releases replay_cache restore_doubts rollbacks rollouts schema_migrations
     sign_in_links site_titles stamp_generation stamps stores tenant_disks trust_bundles trust_keys uptime users webhooks
-    schema_migrations_lock
+    schema_migrations_lock rollout_hosts_beside
 """
 NAMES_A_VM = re.compile(r"(instance|allocation|holder|resource)_ids?$|backup_of")
 

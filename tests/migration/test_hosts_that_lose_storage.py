@@ -1,4 +1,4 @@
-"""A rollout tells a host that its script has cut off from a pool that is down. The test plays the hosts."""
+"""A rollout halts if its change costs a host its pool or another resource, and only then. The test plays the hosts."""
 
 import pytest
 
@@ -6,8 +6,9 @@ from bettercompute.cli.rollouts import _describe_next
 from bettercompute.controllers.rollouts import RolloutController
 from bettercompute.protocol import capabilities, messages
 from bettercompute.services.capacity import room
-from bettercompute.store import instances, nodes
+from bettercompute.store import fences, instances, nodes
 from bettercompute.store.database import Transaction
+from bettercompute.workflows.fence import Stage
 from tests.instances import played_pool
 from tests.instances.made_up_hosts import add_node, host_room
 from tests.instances.patching import Patching
@@ -329,3 +330,175 @@ async def test_a_full_disk_does_not_fail_a_drained_host(shop, patching):
     await lose(shop, "h1", condition="HostDiskFull", reason="disk-full")
     await outcome(patching, 121)
     assert (await patching.node()).startswith("succeeded")
+
+
+@pytest.mark.parametrize("condition", ["PoolUnreachable", "ForwardingBlocked"])
+async def test_a_drained_host_is_watched_for_as_long_as_the_next_drain_takes(shop, patching, condition):
+    await drain_and_change_h1(shop, patching)
+    await patching.work(after_s=61)
+    await shop.turn_to(shop.now_ms + 3_600_000)
+    await lose(shop, "h1", condition=condition)
+    await ask_vm(shop, "on-h2", "h2", "stop")
+    assert await outcome(patching, 110) == ("running", [])
+    assert "waits for a changed host" in await patching.node("h2")
+    assert await outcome(patching, 11) == ("halted", [])
+    assert "h1" not in await patching.enabled()
+
+
+@pytest.mark.parametrize("cut_off", [("h1",), ("h1", "h3")], ids=["alone", "with an unchanged host"])
+async def test_a_drained_turn_goes_on_when_the_doubt_ends(shop, patching, cut_off):
+    await drain_and_change_h1(shop, patching)
+    await patching.work(after_s=61)
+    await shop.turn_to(shop.now_ms + 3_600_000)
+    await lose(shop, *cut_off)
+    await ask_vm(shop, "on-h2", "h2", "stop")
+    assert await outcome(patching, 60 if len(cut_off) == 1 else 3_600) == ("running", [])
+    assert ("--ignore-ceph" in await patching.node("h2")) == (len(cut_off) > 1)
+    await regain(shop, *cut_off)
+    assert await outcome(patching, 1) == ("running", ["h2"])
+
+
+async def test_a_broken_gpu_does_not_fail_a_drained_host(shop, patching):
+    await drain_and_change_h1(shop, patching)
+    await lose(shop, "h1", condition="CapacityShort")
+    await shop.turn_to(shop.now_ms + 121_000)
+    await RolloutController(shop.context).reconcile()
+    assert (await patching.node()).startswith("succeeded")
+
+
+@pytest.mark.parametrize("condition", ["ForwardingBlocked", "RuntimeDown", "CapacityShort"])
+@pytest.mark.parametrize("case", ["new", "old", "without customers"])
+async def test_a_host_that_stops_serving_its_customers_halts_the_rollout(shop, patching, condition, case):
+    if case == "old":
+        await lose(shop, "h1", condition=condition)
+    await change_h1(patching)
+    await regain(shop, "h1")
+    if case == "without customers":
+        await shop.database.query(
+            "UPDATE allocations SET state = 'ended', ended_at = compute_now() WHERE node_id = 'h1'"
+        )
+    await lose(shop, "h1", condition=condition)
+    await shop.turn_to(shop.now_ms + 121_000)
+    await RolloutController(shop.context).reconcile()  # the capacity controller would clear `CapacityShort`
+    assert (await patching.state(), await patching.scripts()) == (
+        ("halted", []) if case == "new" else ("running", ["h2"])
+    )
+
+
+async def fence(shop, node_id, *stages):
+    for stage in stages or (Stage.LOOKING, Stage.FENCED, Stage.LIFTED):
+        await shop.turn_to(shop.now_ms + 1_000)
+        async with shop.database.transaction() as transaction:
+            row = fences.Fence(pool=played_pool.POOL, node_id=node_id, number=1, address="192.0.2.1", state=stage)
+            await fences.put(transaction, row)
+
+
+@pytest.mark.parametrize(("fields", "after_s"), [({}, 0), ({**SOAK, "soak_ms": 600_000}, 400)])
+async def test_a_host_that_was_fenced_halts_the_rollout_although_it_is_back(shop, patching, fields, after_s):
+    await change_h1(patching, **fields)
+    await patching.work(after_s=after_s)
+    await fence(shop, "h1")
+    assert await outcome(patching, 61) == ("halted", [])
+    assert (await patching.node()).startswith("failed unhealthy: it was fenced")
+
+
+async def test_a_fence_counts_while_the_script_runs(shop, patching):
+    await patching.begin_script(HOSTS, drain=False, max_concurrency="1")
+    await fence(shop, "h1")
+    await patching.end_script("h1", 5)
+    assert await outcome(patching, 1) == ("halted", [])
+
+
+async def test_a_drained_host_fails_for_a_late_fence(shop, patching):
+    await drain_and_change_h1(shop, patching)
+    await shop.turn_to(shop.now_ms + 3_600_000)
+    await fence(shop, "h1")
+    assert await outcome(patching, 1) == ("halted", [])
+
+
+@pytest.mark.parametrize("case", ["before its turn", "after the watch", "withdrawn", "an unchanged host", "no watch"])
+async def test_an_unrelated_fence_halts_nothing(shop, patching, case):
+    if case == "before its turn":
+        await fence(shop, "h1")
+    await change_h1(patching, pause_ms=400_000, **{"watch_ms": 0} if case == "no watch" else {})
+    await patching.work(after_s=301 if case == "after the watch" else 0)
+    if case == "withdrawn":
+        await fence(shop, "h1", Stage.LOOKING, Stage.LIFTED)
+    elif case != "before its turn":
+        await fence(shop, "h3" if case == "an unchanged host" else "h1")
+    assert await outcome(patching, 401) == ("running", ["h2"])
+
+
+async def add_agent_beside_h1(shop):
+    await add_node(shop.database, "agent", role="storage", claimed=())
+    await shop.database.query("UPDATE node_sessions SET capabilities = capabilities || '{reboot}'")
+    await shop.database.query("UPDATE node_sessions SET boot_id = 'h1' WHERE node_id = 'agent'")
+
+
+async def change_agent(patching, node_ids=("agent", "h2"), **fields):
+    await patching.shop.turn_to(patching.shop.now_ms + 1_000)
+    await patching.begin_script(node_ids, drain=False, **{"max_concurrency": "1", "pause_ms": 60_000} | fields)
+    await patching.end_script("agent", 5)
+
+
+@pytest.mark.parametrize("node_id", ["h1", "agent"])
+async def test_the_rollouts_own_slow_reboot_explains_a_fence(shop, patching, node_id):
+    await add_agent_beside_h1(shop)
+    await patching.begin([node_id, "h2"], drain=False, max_concurrency="1")
+    await shop.database.query("UPDATE commands SET state = 4, sent_boot_id = 'h1' WHERE kind = 'node.reboot'")
+    assert await fences.is_rebooting(shop.database, "h1")
+    assert not await fences.is_rebooting(shop.database, "h3")
+    await fence(shop, "h1")
+    await shop.database.query("UPDATE commands SET state = 1 WHERE kind = 'node.reboot'")
+    await patching.end_command()
+    assert (await patching.state(), await patching.sent()) == ("running", ["h2"])
+
+
+@pytest.mark.parametrize("harm", ["fence", "pool", "offline"])
+async def test_an_agent_fails_for_the_host_on_its_machine(shop, patching, harm):
+    await add_agent_beside_h1(shop)
+    await patching.start_gateway()
+    await change_agent(patching, **SOAK, max_concurrency="2")
+    if harm == "offline":
+        await patching.set_state("h1", "disconnected")
+    else:
+        await (fence(shop, "h1") if harm == "fence" else lose(shop, "h1"))
+    assert (await outcome(patching, 100))[1] == []
+    assert await outcome(patching, 501) == ("halted", [])
+    assert ": the VM host on its machine: it " in await patching.node("agent")
+
+
+@pytest.mark.parametrize("case", ["cut off before", "offline before", "another machine"])
+async def test_an_agent_does_not_fail_for_an_unrelated_fault(shop, patching, case):
+    await add_agent_beside_h1(shop)
+    await patching.start_gateway()
+    if case == "cut off before":
+        await lose(shop, "h1")
+    elif case == "offline before":
+        await patching.set_state("h1", "disconnected")
+    await change_agent(patching)
+    if case == "offline before":
+        await patching.set_state("h1", "unreachable")
+    else:
+        await regain(shop, "h1")
+        await lose(shop, "h3" if case == "another machine" else "h1")
+    assert await outcome(patching, 601) == ("running", ["h2"])
+
+
+async def test_only_the_last_turn_on_a_machine_fails(shop, patching):
+    await add_agent_beside_h1(shop)
+    await change_agent(patching, ["agent", "h1", "h2"])
+    assert await outcome(patching, 61) == ("running", ["h1"])
+    await patching.end_script("h1", 5)
+    await fence(shop, "h1")
+    assert await outcome(patching, 1) == ("halted", [])
+    assert (await patching.node("agent")).startswith("succeeded")
+
+
+@pytest.mark.parametrize(("cut_off", "is_placed"), [(("h1",), False), (HOSTS, True)], ids=["one", "all"])
+async def test_a_new_vm_avoids_a_host_that_has_lost_the_pool_unless_all_have(shop, patching, cut_off, is_placed):
+    await shop.ask("POST", "capacity/disable", {"node_ids": ["h2", "h3"]})
+    await lose(shop, *cut_off)
+    order = {"name": "new", "image": "demo", "plan": "small", "owner": "acme", "pool": played_pool.POOL}
+    answer = await shop.send("POST", "instances", order)
+    assert answer.is_success == is_placed, answer.text

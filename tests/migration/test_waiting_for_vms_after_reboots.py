@@ -4,6 +4,7 @@ import pytest
 
 from bettercompute.protocol import messages
 from bettercompute.store import instances
+from tests.instances.made_up_hosts import add_node
 from tests.instances.migrating_hosts import hosts, linked_room  # noqa: F401 - `hosts` is a fixture
 from tests.instances.patching import Patching
 from tests.instances.reporting_plane import status
@@ -249,3 +250,18 @@ async def test_a_reboot_long_after_the_watch_does_not_reopen_it_for_vms_that_wer
     await report(shop, boot_id="third", reason="start-failed", web=FAILED, db=FAILED)
     await patching.work(after_s=31)
     assert await patching.node() == "succeeded : "
+
+
+@pytest.mark.parametrize(
+    ("states", "expected"), [({}, ("running", ["h1"])), ({"web": FAILED, "db": FAILED}, ("halted", []))]
+)
+async def test_an_agents_reboot_waits_for_the_vms_of_the_host_on_its_machine(shop, patching, states, expected):
+    await add_node(shop.database, "agent", role="storage", claimed=())
+    await shop.database.query(
+        "UPDATE node_sessions SET capabilities = capabilities || '{reboot}',"
+        " boot_id = CASE WHEN node_id IN ('agent', 'h1') THEN 'first' ELSE node_id END"
+    )
+    await reboot_h1(patching, ["agent", "h1", "h2"])
+    assert await outcome(patching) == ("running", [])
+    await report(shop, reason="start-failed" if states else "", **states)
+    assert await outcome(patching, after_s=31) == expected

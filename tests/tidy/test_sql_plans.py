@@ -157,6 +157,8 @@ INSERT INTO rollouts (rollout_id, type, at_once, failures_max, not_after, create
 INSERT INTO workflows (workflow_id, type, subject, rollout_id, state)
   SELECT 'w' || i, 'command', 'n' || i, 'r' || i % 1000 + 1, CASE WHEN i % 100 = 0 THEN 'running' ELSE 'waiting' END
   FROM generate_series(1, {NODES}) i;
+INSERT INTO rollout_hosts_beside
+  SELECT 'r' || i % 1000 + 1, 'n' || i, 'agent' || i, '[]' FROM generate_series(1, {NODES}) i;
 INSERT INTO follower_overrides
   SELECT 'r' || i % 1000 + 1, 'n' || i, 'daemon', '', 'x' FROM generate_series(1, {NODES}) i;
 INSERT INTO stamps (number, stamp, made_at, made_by, is_last)

@@ -7,6 +7,7 @@ through these phases.
 from __future__ import annotations
 
 from bettercompute.controllers.rollout_clocks import Clocks
+from bettercompute.controllers.rollout_watch import HostHealth
 from bettercompute.rollouts.draining import Phase
 from bettercompute.rollouts.pace import RolloutState
 from bettercompute.rollouts.windows import earliest_start, parse_window
@@ -23,12 +24,14 @@ from bettercompute.store.rollouts import StoredRollout
 __all__ = ["take_steps"]
 
 
-async def take_steps(context: ServiceContext, transaction: Transaction, rollout: StoredRollout, clocks: Clocks) -> bool:
+async def take_steps(
+    context: ServiceContext, transaction: Transaction, rollout: StoredRollout, clocks: Clocks, health: HostHealth
+) -> bool:
     """Advance each running node of a locked rollout. Return whether any has changed."""
     nodes = await rollouts.running(transaction, rollout_id=rollout.rollout_id, overdue_after_ms=0)
     await occupancy.lock_disturbed_hosts(transaction, [node.subject for node in nodes])
     turns = [Turn(context, rollout, node) for node in nodes]
-    why_over_limit = await _why_over_limit(transaction, rollout, running=len(turns))
+    why_over_limit = await _why_over_limit(transaction, rollout, health, running=len(turns))
     needed_for_failover = await brakes.hosts_needed_for_failover(transaction) if turns else {}
     has_changed = False
     # Hosts that are still draining come last, because a failure of a host that is further along holds them back.
@@ -54,16 +57,23 @@ async def take_steps(context: ServiceContext, transaction: Transaction, rollout:
     return has_changed
 
 
-async def _why_over_limit(transaction: Transaction, rollout: StoredRollout, *, running: int) -> str:
+async def _why_over_limit(transaction: Transaction, rollout: StoredRollout, health: HostHealth, *, running: int) -> str:
     """Return why the running nodes exceed the concurrency limit. Empty: they do not.
 
-    A host that goes offline after its change counts against the limit again. A broken host often fails only when it
-    gets VMs, and by then the next host's turn has begun.
+    A host that goes offline or comes into doubt after its change counts against the limit again. A broken host often
+    fails only when it gets VMs, and by then the next host's turn has begun.
     """
-    offline = await rollout_watch.offline(transaction, rollout) if running else []
-    if offline and running + len(offline) > rollout.at_once:
+    if not running:
+        return ""
+    offline_ids = {node.workflow_id for node in await rollout_watch.offline(transaction, rollout)}
+    changed_ids = offline_ids.union(health.in_doubt.values())
+    if not changed_ids or running + len(changed_ids) <= rollout.at_once:
+        return ""
+    if offline_ids:
         return "it waits for a node that has disconnected after its change"
-    return ""
+    if health.pool_faults and not rollout.ignores_ceph:
+        return f"it waits for Ceph (see `rollouts resume --ignore-ceph`): {min(health.pool_faults.values())}"
+    return "it waits for a changed host whose VMs, or what they need, are not back"
 
 
 async def _why_held(transaction: Transaction, rollout: StoredRollout, clocks: Clocks) -> str:

@@ -1,10 +1,13 @@
 """Watch a rollout's nodes after their change: fail the harmed ones, and count those that still occupy a slot.
 
 A *slot* is one unit of the rollout's concurrency limit. A changed node keeps its slot while it is offline, *recovering*
-because its VMs or its storage are not back, or *resting* in the configured pause after its change. A node also rests
-while its failed script may still reboot it.
+because its VMs or their resources are not back, or *resting* in the configured pause after its change. A node also
+rests while its failed script may still reboot it.
 *Canaries* are the nodes that are changed first. During the *soak* that follows, they must stay connected and develop
 no new faults.
+
+A turn changes a whole machine, so a node also fails for the VM host beside it. `store.blamed_turn` defines which turn
+answers for a fault, and for how long.
 
 The watch goes on while a rollout is paused or halted, so that no harm is missed when it is resumed.
 """
@@ -15,13 +18,13 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TypeAlias
 
-from bettercompute.rollouts import draining, failing_vms, soak, storage_losses
+from bettercompute.rollouts import draining, failing_vms, resource_losses, soak
 from bettercompute.rollouts.pace import RolloutProgress, RolloutState, return_within_ms
 from bettercompute.rollouts.soak import CanaryMemory
 from bettercompute.rollouts.workflows import EndWorkflow, WorkflowState, WorkflowType
 from bettercompute.store import capacity, rollout_watch, rollouts
 from bettercompute.store import failing_vms as stored_failing_vms
-from bettercompute.store import storage_losses as stored_losses
+from bettercompute.store import resource_losses as stored_losses
 from bettercompute.store.database import Transaction
 from bettercompute.store.failing_vms import ChangedHost
 from bettercompute.store.rollouts import EndedNode, ReadyNode, StoredRollout
@@ -35,14 +38,15 @@ AfterHarm: TypeAlias = Callable[[Transaction, StoredRollout, Sequence[str]], Awa
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _HostHealth:
-    """What the VMs and the storage of the changed hosts show, by node id."""
+class HostHealth:
+    """What the VMs, the resources and the fences of the changed hosts show."""
 
     failed: dict[str, EndedNode]
+    """By the id of the node that has had the turn."""
     in_doubt: dict[str, str]
-    """The workflows of the hosts that keep their slots until their VMs or their storage are back."""
+    """By host id, the workflows that keep their slots until that host's VMs or resources are back."""
     pool_faults: dict[str, str]
-    """Why a host is not to blame for the loss of its pool."""
+    """By host id, why it is not to blame for the loss of its pool."""
 
     def excuses_pool(self, node_id: str) -> bool:
         """Return whether a canary's soak must ignore its unreachable pool."""
@@ -79,30 +83,41 @@ async def remember_faults(transaction: Transaction, rollout: StoredRollout, cana
         )
 
 
-async def fail_crashed_hosts(transaction: Transaction, rollout: StoredRollout, *, after_harm: AfterHarm | None) -> bool:
-    """Fail the changed nodes that are unhealthy, or have rebooted without a command. Return whether there are any.
+async def judge_changed_hosts(
+    transaction: Transaction, rollout: StoredRollout, *, after_harm: AfterHarm | None
+) -> HostHealth:
+    """Fail the changed nodes that are unhealthy, or have rebooted without a command.
 
     A drained host is watched until the rollout ends: it is empty during its turn and its soak, so a kernel or a QEMU
     that crashes under VMs shows only later.
     """
-    has_rebooted = await _fail_rebooted_nodes(transaction, rollout, after_harm=after_harm)
+    rebooted = await _fail_rebooted_nodes(transaction, rollout, after_harm=after_harm)
     health = await _fail_unhealthy_hosts(transaction, rollout, after_harm=after_harm)
-    return has_rebooted or bool(health.failed)
+    return replace(health, failed=rebooted | health.failed)
 
 
 async def _fail_unhealthy_hosts(
     transaction: Transaction, rollout: StoredRollout, *, after_harm: AfterHarm | None
-) -> _HostHealth:
-    """Fail the changed hosts whose VMs fail, or that have lost their storage."""
+) -> HostHealth:
+    """Fail the changed hosts whose VMs fail, that have lost a resource, or that were fenced."""
     hosts = await stored_failing_vms.on_changed_hosts(transaction, rollout)
-    storage = await _judge_storage_losses(transaction, rollout)
-    failed = storage.failed | _unhealthy_hosts(rollout, hosts)
+    resources = await _judge_resource_losses(transaction, rollout)
+    failed = resources.failed | _unhealthy_hosts(rollout, hosts) | await _fenced_hosts(transaction, rollout)
     await _record_harm(transaction, rollout, failed, after_harm=after_harm)
-    return replace(storage, failed=failed, in_doubt=storage.in_doubt | _hosts_awaiting_vms(hosts))
+    return replace(resources, failed=failed, in_doubt=resources.in_doubt | _hosts_awaiting_vms(hosts))
 
 
-async def _judge_storage_losses(transaction: Transaction, rollout: StoredRollout) -> _HostHealth:
-    """Decide for each changed host without its storage whether the change or the pool is at fault."""
+async def _fenced_hosts(transaction: Transaction, rollout: StoredRollout) -> dict[str, EndedNode]:
+    """Return the failures of the changed hosts that were fenced. Their VMs have left, so no other check sees harm."""
+    message = "it was fenced from a storage pool since its change, which has stopped its VMs there"
+    return {
+        host.subject: _failure(host.workflow_id, "unhealthy", message, is_host_beside=host.node_id != host.subject)
+        for host in await rollout_watch.fenced(transaction, rollout)
+    }
+
+
+async def _judge_resource_losses(transaction: Transaction, rollout: StoredRollout) -> HostHealth:
+    """Decide for each changed host that lacks a resource whether the change is at fault."""
     found = await stored_losses.during(transaction, rollout)
     failed, in_doubt, pool_faults, excused_ids = {}, {}, {}, []
     for loss in found.losses:
@@ -113,21 +128,26 @@ async def _judge_storage_losses(transaction: Transaction, rollout: StoredRollout
             excused_ids.append(workflow_id)
             if not rollout.ignores_ceph:
                 in_doubt[loss.node_id] = workflow_id
-        elif storage_losses.has_lasted(loss, now_ms=rollout.now_ms):
-            message = storage_losses.describe(loss)
-            failed[loss.node_id] = EndedNode(
-                workflow_id=workflow_id, state=WorkflowState.FAILED, reason="unhealthy", message=message
+        elif resource_losses.has_lasted(loss, now_ms=rollout.now_ms):
+            failed[loss.subject] = _failure(
+                workflow_id, "unhealthy", resource_losses.describe(loss), is_host_beside=loss.node_id != loss.subject
             )
         else:
             in_doubt[loss.node_id] = workflow_id
     await stored_losses.excuse(transaction, excused_ids, now_ms=rollout.now_ms)
-    return _HostHealth(failed=failed, in_doubt=in_doubt, pool_faults=pool_faults)
+    return HostHealth(failed=failed, in_doubt=in_doubt, pool_faults=pool_faults)
+
+
+def _failure(workflow_id: str, reason: str, message: str, *, is_host_beside: bool) -> EndedNode:
+    """Return the failure of a changed node. Name no host beside it, because restricted tokens can read the message."""
+    prefix = "the VM host on its machine: " if is_host_beside else ""
+    return EndedNode(workflow_id=workflow_id, state=WorkflowState.FAILED, reason=reason, message=prefix + message)
 
 
 async def _fail_rebooted_nodes(
     transaction: Transaction, rollout: StoredRollout, *, after_harm: AfterHarm | None
-) -> bool:
-    """Fail the changed nodes that have rebooted without a command. Return whether there are any."""
+) -> dict[str, EndedNode]:
+    """Fail the changed nodes that have rebooted without a command, and return their failures by node id."""
     rebooted = await rollout_watch.rebooted(transaction, rollout)
     # An `excused` reboot is not the change's fault. Store that boot, so that only a later one counts.
     await rollout_watch.remember_boots(transaction, [node.workflow_id for node in rebooted if node.excused])
@@ -142,7 +162,7 @@ async def _fail_rebooted_nodes(
         if not node.excused
     }
     await _record_downtime(transaction, rollout, failed, after_harm=after_harm)
-    return bool(failed)
+    return failed
 
 
 async def watched_progress(
@@ -153,7 +173,7 @@ async def watched_progress(
 ) -> RolloutProgress:
     """Record the failures of changed nodes, and return the progress of a locked rollout.
 
-    A changed node fails if it crashes or stays offline, if its VMs or its storage fail, or if it fails its soak.
+    A changed node fails if it crashes or stays offline, if its VMs or their resources fail, or if it fails its soak.
     """
     if rollout.type != WorkflowType.DRAIN:  # drained hosts were looked at before their turns took a step
         await _fail_rebooted_nodes(transaction, rollout, after_harm=after_harm)
@@ -164,14 +184,16 @@ async def watched_progress(
     message = f"it disconnected after its change, and did not come back within {format_duration(return_ms)}"
     lost: dict[str, EndedNode] = {}  # by node id
     offline_ids = []
+    doubted_ids = set(health.in_doubt.values())
     for node in await rollout_watch.offline(transaction, rollout):
+        is_host_beside = node.node_id != node.subject
         # `excused`: the outage has another cause, such as all gateways being down, or a reboot by another command.
-        if node.excused or rollout.now_ms < node.since_ms + return_ms:
-            offline_ids.append(node.workflow_id)
+        if not node.excused and rollout.now_ms >= node.since_ms + return_ms:
+            lost[node.subject] = _failure(node.workflow_id, "lost", message, is_host_beside=is_host_beside)
+        elif is_host_beside:  # the node itself is connected, so nothing else would keep its soak from ending
+            doubted_ids.add(node.workflow_id)
         else:
-            lost[node.subject] = EndedNode(
-                workflow_id=node.workflow_id, state=WorkflowState.FAILED, reason="lost", message=message
-            )
+            offline_ids.append(node.workflow_id)
     await _record_downtime(transaction, rollout, lost, after_harm=after_harm)
     failed: dict[str, EndedNode] = {}
     updated_memories: dict[str, CanaryMemory] = {}
@@ -195,8 +217,8 @@ async def watched_progress(
     if lost or failed or updated_memories:
         progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
     awaited = await rollout_watch.awaiting_reboot(transaction, rollout, except_ids=offline_ids)
-    failed_ids = {*health.failed, *lost, *failed}
-    recovering_ids = {health.in_doubt[node_id] for node_id in health.in_doubt.keys() - failed_ids} - set(offline_ids)
+    failed_ids = {node.workflow_id for node in (health.failed | lost | failed).values()}
+    recovering_ids = doubted_ids.difference(failed_ids, offline_ids)
     counted_ids = [*offline_ids, *awaited, *recovering_ids]
     resting, pause_ends_ms = await rollout_watch.resting(transaction, rollout, except_ids=counted_ids)
     first_end_ms = min(filter(None, [pause_ends_ms, *awaited.values()]), default=None)
@@ -220,11 +242,11 @@ def _unhealthy_hosts(rollout: StoredRollout, hosts: Sequence[ChangedHost]) -> di
     # A host that has just booted may fail to start its VMs at first. A drained one has passed a check since.
     settle_ms = 0 if rollout.type == WorkflowType.DRAIN else min(soak.SETTLE_MS, rollout.soak_ms or soak.SETTLE_MS)
     return {
-        host.node_id: EndedNode(
-            workflow_id=host.workflow_id,
-            state=WorkflowState.FAILED,
-            reason="unhealthy",
-            message=f"VMs have failed on it since its change: {failing_vms.describe(host.vms)}",
+        host.subject: _failure(
+            host.workflow_id,
+            "unhealthy",
+            f"VMs have failed on it since its change: {failing_vms.describe(host.vms)}",
+            is_host_beside=host.node_id != host.subject,
         )
         for host in hosts
         if host.changed_for_ms >= settle_ms and failing_vms.is_host_at_fault(host.vms, running=host.running)

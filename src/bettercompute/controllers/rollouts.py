@@ -25,8 +25,9 @@ from bettercompute.controllers.follower_sweep import FollowerSweep
 from bettercompute.controllers.rollout_clocks import Clocks, keep_clocks
 from bettercompute.controllers.rollout_watch import (
     AfterHarm,
-    fail_crashed_hosts,
+    HostHealth,
     healthiest_first,
+    judge_changed_hosts,
     remember_faults,
     watched_progress,
 )
@@ -188,11 +189,13 @@ class RolloutController:
 
     async def _step_drains(self, transaction: Transaction, rollout: StoredRollout, clocks: Clocks) -> bool:
         # Look for crashed hosts first, so that no further host gets its command in the step that finds a crash.
-        is_watched = rollout.state in pacing.OPEN
-        if is_watched and await fail_crashed_hosts(transaction, rollout, after_harm=self._after_harm(rollout)):
+        health = HostHealth(failed={}, in_doubt={}, pool_faults={})
+        if rollout.state in pacing.OPEN:
+            health = await judge_changed_hosts(transaction, rollout, after_harm=self._after_harm(rollout))
+        if health.failed:
             return True
         try:
-            has_changed = await rollout_drains.take_steps(self._context, transaction, rollout, clocks)
+            has_changed = await rollout_drains.take_steps(self._context, transaction, rollout, clocks, health)
         except Refused as refused:  # for example, the command needs approval now
             await self._halt(transaction, rollout, reason="refused", message=refused.message)
             return False
@@ -476,6 +479,8 @@ class RolloutController:
             self._published_at_ms = self._context.world.clock.monotonic_ms()
         if started:
             await rollouts.start(transaction, rollout, started)
+            if rollout.type not in ON_MACHINES:
+                await rollout_watch.remember_hosts_beside(transaction, rollout, [node.subject for node in nodes])
         # `begun` says that a command or spec has gone out. A drain sends its command later, once a host is empty.
         drains_first = rollout.type == WorkflowType.DRAIN
         await self._set_state(transaction, rollout, RolloutState.RUNNING, begun=bool(started) and not drains_first)

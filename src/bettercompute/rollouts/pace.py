@@ -120,7 +120,7 @@ class RolloutProgress:
     offline: int = 0
     """Nodes that disconnected soon after their change. Each keeps its slot until it is back or has failed."""
     recovering: int = 0
-    """Changed hosts whose VMs or storage are not back. Each keeps its slot until they are, or the host has failed."""
+    """Changed machines whose VMs or resources are not back. Each keeps its slot until they are, or it has failed."""
     pool_fault: str = ""
     """Why one of those hosts waits for its storage pool. Unlike the other waits for them, this one has no limit."""
     resting: int = 0

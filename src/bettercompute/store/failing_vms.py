@@ -17,6 +17,8 @@ class ChangedHost:
     """A host that a rollout has changed, with its failing and its awaited VMs."""
 
     workflow_id: str
+    subject: str
+    """The node that has had the turn: the host, or another node on its machine."""
     node_id: str
     changed_for_ms: int
     running: int
@@ -28,7 +30,7 @@ class ChangedHost:
 
 async def on_changed_hosts(queries: Queries, rollout: StoredRollout) -> list[ChangedHost]:
     """Return the hosts that a rollout watches, and whose VMs have crashed or failed, or are not back yet."""
-    if not rollout.watch_ms and not rollout.soak_ms:
+    if not rollout.watches_hosts:
         return []
     rows = await queries.fetch(
         "failing_vms.on_changed_hosts",
@@ -41,15 +43,16 @@ async def on_changed_hosts(queries: Queries, rollout: StoredRollout) -> list[Cha
         return_ms=return_within_ms(rollout.watch_ms),
         history_ms=HISTORY_MS,
     )
-    hosts: dict[str, ChangedHost] = {}
+    hosts: dict[tuple[str, str], ChangedHost] = {}
     for row in rows:
         host = ChangedHost(
             workflow_id=row["workflow_id"],
+            subject=row["subject"],
             node_id=row["node_id"],
             changed_for_ms=rollout.now_ms - row["ended_at_ms"],
             running=row["running"],
         )
-        host = hosts.setdefault(host.node_id, host)
+        host = hosts.setdefault((host.workflow_id, host.node_id), host)
         vm = _vm(row)
         back_for_ms = rollout.now_ms - (row["back_at_ms"] or 0)
         is_awaited = row["is_awaited"] or awaits_storage(vm, host_back_for_ms=back_for_ms)

@@ -44,8 +44,9 @@ async def list_unlifted(queries: Queries, *, node_id: str | None = None) -> list
 
 
 async def put(transaction: Transaction, fence: Fence) -> None:
-    """Insert a fence, or change its state."""
-    await transaction.execute("fences.put", **asdict(fence) | {"state": fence.state.value})
+    """Insert a fence, or change its state. Record whether an announced reboot explains it, for a rollout's watch."""
+    is_explained = fence.state in (Stage.LOOKING, Stage.FENCED) and await is_rebooting(transaction, fence.node_id)
+    await transaction.execute("fences.put", **asdict(fence) | {"state": fence.state.value}, is_rebooting=is_explained)
 
 
 async def last_number(queries: Queries, node_id: str, *, pools: Sequence[str]) -> int:

@@ -85,6 +85,8 @@ class PoolHost:
     fence_state: str
     """`looking` (an agent checks whether the host has disks open), `fenced` or `lifting`. Empty: no fence."""
     connected: bool
+    is_cut_off: bool
+    """It has the condition `PoolUnreachable`, and no other pool that this could be about."""
     probe_serial: int
     """Rises with each new key for the probe. 0: the host has no probe."""
     probe_image_id: str

@@ -19,6 +19,7 @@ from bettercompute.rollouts.soak import CanaryMemory, CanarySnapshot
 from bettercompute.rollouts.workflows import ANSWER_GRACE_MS, WorkflowState, WorkflowType
 from bettercompute.store import json_columns
 from bettercompute.store.database import Queries, Row, Transaction
+from bettercompute.store.occupancy import hosts_beside
 from bettercompute.store.rollouts import EndedNode, StoredRollout
 
 __all__ = ["OfflineNode", "canaries", "has_steady_gateway", "offline", "remember", "resting"]
@@ -40,7 +41,9 @@ class OfflineNode:
 
     workflow_id: str
     subject: str
-    """The node id."""
+    """The node that has had the turn."""
+    node_id: str
+    """The offline node: `subject`, or the host beside it."""
     since_ms: int
     excused: bool
     """The outage is explained: no gateway was up to reconnect to, or another command is restarting the node.
@@ -58,6 +61,45 @@ class RebootedNode:
     """The node id."""
     excused: bool
     """A command or the node's customer may have caused the reboot, or it came before the rollout was reopened."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FencedHost:
+    """A host that was fenced from a storage pool after its machine's change."""
+
+    workflow_id: str
+    subject: str
+    """The node that has had the turn."""
+    node_id: str
+    """The fenced host: `subject`, or the host beside it."""
+
+
+async def remember_hosts_beside(transaction: Transaction, rollout: StoredRollout, node_ids: Sequence[str]) -> None:
+    """Store the hosts on the machines of these nodes, whose turns begin, so that the watch covers them too."""
+    if not rollout.watches_hosts:
+        return
+    beside = await hosts_beside(transaction, node_ids)
+    if pairs := sorted({(host_id, node_id) for node_id, host_ids in beside.items() for host_id in host_ids}):
+        await transaction.execute(
+            "rollout_watch.remember_hosts_beside",
+            rollout_id=rollout.rollout_id,
+            host_ids=[host_id for host_id, _ in pairs],
+            node_ids=[node_id for _, node_id in pairs],
+        )
+
+
+async def fenced(queries: Queries, rollout: StoredRollout) -> list[FencedHost]:
+    """Return the watched hosts that were fenced since their change, except during an announced reboot."""
+    if not rollout.watches_hosts:
+        return []
+    rows = await queries.fetch(
+        "rollout_watch.fenced",
+        rollout_id=rollout.rollout_id,
+        created_at_ms=rollout.created_at_ms,
+        watch_ms=rollout.watch_ms,
+        soak_ms=rollout.soak_ms,
+    )
+    return [FencedHost(**dict(row)) for row in rows]
 
 
 async def offline(queries: Queries, rollout: StoredRollout) -> list[OfflineNode]:

@@ -135,6 +135,11 @@ class StoredRollout(RolloutTerms):
         # A follower changes nodes that have just joined, and whose provisioning often ends with a reboot.
         return self.watch_ms > 0 and self.follows is None and self.type not in ON_MACHINES
 
+    @property
+    def watches_hosts(self) -> bool:
+        """Whether a changed node fails if its machine stops serving its customers."""
+        return self.watch_ms > 0 or self.soak_ms > 0
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NewWorkflow:

@@ -7,7 +7,7 @@ A statement begins with `-- name: group.statement`, where the group is the file'
 - `-- other: reason`: it does neither, and the reason says why.
 
 Arguments are written `:name` and become `$n` in the order of their first use.
-A name in braces is replaced by the SQL fragment of that name in `label_matching`.
+A name in braces is replaced by the SQL fragment of that name in `label_matching` or `blamed_turn`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from bettercompute.errors import Bug
-from bettercompute.store import label_matching
+from bettercompute.store import blamed_turn, label_matching
 
 QUERIES = Path(__file__).parent / "queries"
 MARKS = ("fenced", "fact", "other")
@@ -94,7 +94,7 @@ def statements() -> Mapping[str, Statement]:
     """Return every statement by its name."""
     found: dict[str, Statement] = {}
     for path in sorted(QUERIES.glob("*.sql")):
-        text = label_matching.expand(path.read_text(encoding="utf-8"))
+        text = blamed_turn.expand(label_matching.expand(path.read_text(encoding="utf-8")))
         for statement in parse(text, group=path.stem):
             if statement.name in found:
                 raise Bug(f"queries/{path.name}: {statement.name} is defined twice")

@@ -87,10 +87,11 @@ def is_result_pending(host: PoolHost) -> bool:
 
 
 def usable_host_ids(hosts: Sequence[PoolHost]) -> frozenset[str]:
-    """Return the hosts whose probe results allow them to get a VM.
+    """Return the hosts that may get a VM, because neither their probe nor their VMs fail to reach the pool.
 
-    If every host fails its probe, all are returned: the fault is then in the cluster or in the probes, and trying to
-    start a VM does no harm.
+    If every host fails, all are returned: the fault is then in the cluster or in the probes, and trying to start a VM
+    does no harm.
     """
-    is_any_healthy = any(host.connected and not (host.problem or host.fence_state) for host in hosts)
-    return frozenset(host.node_id for host in hosts if not host.problem or not is_any_healthy)
+    working = [host for host in hosts if not (host.problem or host.is_cut_off)]
+    is_any_healthy = any(host.connected and not host.fence_state for host in working)
+    return frozenset(host.node_id for host in (working if is_any_healthy else hosts))

@@ -12,7 +12,7 @@ from bettercompute.rollouts import ceph_servers
 from bettercompute.rollouts.ceph_servers import PoolHealth
 from bettercompute.rollouts.workflows import WorkflowType
 from bettercompute.services.storage import colocation
-from bettercompute.store import pool_health, pools, rollout_watch, storage_losses
+from bettercompute.store import pool_health, pools, resource_losses, rollout_watch
 from bettercompute.store.database import Transaction
 from bettercompute.store.rollouts import ReadyNode, RunningNode, StoredRollout
 
@@ -96,7 +96,7 @@ async def _hosts_of_down_pools(transaction: Transaction, rollout: StoredRollout)
     """
     if rollout.ignores_ceph:
         return {}
-    down_pools = (await storage_losses.during(transaction, rollout)).down_pools
+    down_pools = (await resource_losses.during(transaction, rollout)).down_pools
     return {host.node_id: name for name in sorted(down_pools) for host in await pools.hosts(transaction, pool=name)}
 
 

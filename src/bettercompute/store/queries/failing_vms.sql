@@ -1,8 +1,7 @@
 -- VMs that had run, and have crashed, failed or been lost since. A crash is read from `outages`: its VM may run again.
 
 -- name: failing_vms.on_changed_hosts
--- other: read at each step; begins at the few failing VMs, not at the many changed hosts. A retried host was changed
--- at its first attempt, but a failure from before the retry counts only if it lasts
+-- other: read at each step; begins at the few failing VMs, not at the many changed hosts
 WITH starting_or_failed AS MATERIALIZED (
   -- `down_since` is set if the VM went down by no act of its customer.
   SELECT i.instance_id, (SELECT a.node_id FROM allocations a WHERE a.allocation_id = i.allocation_id) AS node_id,
@@ -19,27 +18,26 @@ idle_booted_hosts AS MATERIALIZED (
            WHERE a.node_id = s.node_id AND a.booking_id IS NULL AND a.state <> 'ended'
              AND (SELECT i.ran_in_boot = s.boot_id FROM instances i WHERE i.allocation_id = a.allocation_id)
            LIMIT 1) IS NULL),
-failures AS MATERIALIZED (
-  -- Crashed, and still down. `stuck_as` is `starting` or `unreported` for a VM that may yet come back, and else null.
+
+-- The ways in which a VM fails. Each has the columns of `failures`.
+still_crashed AS (
   SELECT instance_id, node_id, since, since AS down_since, NULL AS stuck_as, true AS lasts FROM outages
-   WHERE until IS NULL AND cause = 'crashed'
-   UNION ALL
-  -- Crashed lately, and no longer down.
-  SELECT instance_id, node_id, since, since, NULL, false FROM outages
-   WHERE until >= greatest(at_ms(:since_ms::bigint), compute_now() - ms(:recent_ms)) AND cause = 'crashed'
-   UNION ALL
-  -- Failed, or starting after a reboot or a migration.
+   WHERE until IS NULL AND cause = 'crashed'),
+crashed_lately AS (
+  SELECT instance_id, node_id, since, since AS down_since, NULL AS stuck_as, false AS lasts FROM outages
+   WHERE until >= greatest(at_ms(:since_ms::bigint), compute_now() - ms(:recent_ms)) AND cause = 'crashed'),
+failed_or_not_started_again AS (
   SELECT instance_id, node_id, state_since, least(down_since, state_since), nullif(state, 'failed'), true
     FROM starting_or_failed
-   WHERE CASE WHEN state = 'failed' THEN ran_in_boot IS NOT NULL ELSE down_since IS NOT NULL END
-   UNION ALL
-  -- Lost while it ran. No index has the `lost` VMs, so they are found by their outages.
+   WHERE CASE WHEN state = 'failed' THEN ran_in_boot IS NOT NULL ELSE down_since IS NOT NULL END),
+lost_while_running AS (
+  -- No index has the `lost` VMs, so they are found by their outages.
   SELECT i.instance_id, (SELECT a.node_id FROM allocations a WHERE a.allocation_id = i.allocation_id),
          i.state_since, o.since, NULL, true
     FROM outages o CROSS JOIN LATERAL (SELECT * FROM instances WHERE instance_id = o.instance_id LIMIT 1) i
-   WHERE o.until IS NULL AND o.since >= at_ms(:since_ms::bigint) - ms(:hung_ms) AND i.state = 'lost'
-   UNION ALL
-  -- Without an outage: unreported since the reboot, or lost while it was stopped, as after a drain.
+   WHERE o.until IS NULL AND o.since >= at_ms(:since_ms::bigint) - ms(:hung_ms) AND i.state = 'lost'),
+missing_since_reboot AS (
+  -- These have no outage: they are unreported, or were lost while they were stopped, as after a drain.
   SELECT i.instance_id, s.node_id, CASE WHEN i.state = 'lost' THEN i.state_since ELSE s.connected_at END,
          s.seen_before_boot, CASE WHEN i.state <> 'lost' THEN 'unreported' END, true
     FROM idle_booted_hosts s
@@ -49,51 +47,51 @@ failures AS MATERIALIZED (
    WHERE i.state = 'lost'
       OR i.ran_in_boot NOT IN ('', s.boot_id)
          -- A host that shuts down reports its VMs as `off`.
-         AND (i.state = 'running' OR i.state = 'off' AND i.state_since >= s.seen_before_boot - ms(:hung_ms))
-   UNION ALL
-  -- Lost while it was stopped, on a retried canary. Its host's reboot may be long ago.
-  SELECT i.instance_id, w.subject, i.state_since, i.state_since, NULL, true
+         AND (i.state = 'running' OR i.state = 'off' AND i.state_since >= s.seen_before_boot - ms(:hung_ms))),
+lost_on_retried_canary AS (
+  -- These were stopped too, but their host's reboot may be long ago.
+  SELECT i.instance_id, w.subject, i.state_since, i.state_since AS down_since, NULL, true
     FROM workflows w
    CROSS JOIN LATERAL (
      SELECT allocation_id FROM allocations WHERE node_id = w.subject AND booking_id IS NULL AND state <> 'ended' OFFSET 0) a
    CROSS JOIN LATERAL (SELECT * FROM instances WHERE allocation_id = a.allocation_id LIMIT 1) i
    WHERE w.rollout_id = :rollout_id AND w.state = 'succeeded' AND w.canary AND w.data -> 'first_change_ms' IS NOT NULL
      AND i.state = 'lost' AND i.state_since < w.started_at),
-watched_failures AS MATERIALIZED (
-  SELECT w.workflow_id, f.node_id, w.changed_at, w.ended_at, reboot.boot_id, reboot.back_at, f.instance_id,
-         max(f.stuck_as) AS stuck_as,
-         -- A start that was requested while the host was down can begin only when the host is back.
-         f.stuck_as IS NOT NULL AND greatest(f.since, reboot.back_at) > compute_now() - ms(:hung_ms)
-         -- A retry may have fixed what an earlier attempt broke, so those VMs get time to come back.
-         OR f.lasts AND w.changed_at < w.started_at AND least(f.since, f.down_since) < w.started_at
-            AND w.ended_at > compute_now() - ms(:hung_ms) AS is_awaited
-    FROM failures f
-   CROSS JOIN LATERAL (
-     SELECT *, coalesce(at_ms((data ->> 'first_change_ms')::bigint), started_at) AS changed_at,
-            greatest(ended_at, soak_restarted_at) + ms(:watch_ms)
-            + CASE WHEN canary THEN ms(:soak_ms) ELSE ms(0) END AS watched_until
-       FROM workflows WHERE rollout_id = :rollout_id AND subject = f.node_id LIMIT 1) w
+-- `since` is when the failure showed. `stuck_as` is `starting` or `unreported` for a VM that may yet come back.
+failures (instance_id, node_id, since, down_since, stuck_as, lasts) AS MATERIALIZED (
+  TABLE still_crashed UNION ALL TABLE crashed_lately UNION ALL TABLE failed_or_not_started_again
+  UNION ALL TABLE lost_while_running UNION ALL TABLE missing_since_reboot UNION ALL TABLE lost_on_retried_canary),
+
+failures_after_change AS (
+  SELECT f.*, w.workflow_id, w.subject, w.changed_at, w.started_at, w.ended_at, w.watched_until,
+         reboot.boot_id, reboot.back_at, reboot.seen_before_boot
+    FROM failures f CROSS JOIN LATERAL {blamed_turn f.node_id f.since} w
     LEFT JOIN LATERAL (
      -- The host's reboot since its change. Only the latest connect is stored, so `back_at` is capped by the time at
      -- which the host had to be back. Otherwise a host that keeps reconnecting would be awaited for ever.
-     SELECT s.boot_id, least(s.connected_at, greatest(w.ended_at, s.seen_before_boot + ms(:return_ms))) AS back_at,
-            s.seen_before_boot <= w.watched_until AS is_watched
+     SELECT s.boot_id, s.seen_before_boot,
+            least(s.connected_at, greatest(w.ended_at, s.seen_before_boot + ms(:return_ms))) AS back_at
        FROM node_sessions s
       WHERE s.node_id = f.node_id AND s.seen_before_boot >= w.changed_at - ms(:hung_ms) LIMIT 1) reboot ON true
-   -- The retry of a spec ends as `unchanged`, because the first attempt has published it.
-   WHERE (w.state = 'succeeded' OR w.state = 'skipped' AND w.reason = 'unchanged' AND w.changed_at < w.started_at)
-     AND NOT w.forgiven
-     AND f.since >= greatest(CASE WHEN f.lasts THEN w.changed_at ELSE w.started_at END,
-                             at_ms((w.data ->> 'reopened_ms')::bigint))
-     -- A drained host is watched until the rollout ends, as in `rollout_watch.offline`.
-     AND (w.type = 'drain' AND :watch_ms::bigint > 0
-          -- A VM that went down during the watch counts even if it is reported after the watch, or after the wait.
-          OR f.down_since <= w.watched_until
-             AND f.since <= ms(:hung_ms)
-                 + greatest(w.watched_until, CASE WHEN reboot.is_watched THEN reboot.back_at + ms(:hung_ms) END))
-   GROUP BY w.workflow_id, f.node_id, w.changed_at, w.ended_at, reboot.boot_id, reboot.back_at, f.instance_id, is_awaited)
-SELECT w.workflow_id, w.node_id, to_ms(w.ended_at) AS ended_at_ms, to_ms(w.back_at) AS back_at_ms, i.instance_id, i.owner,
-       w.is_awaited,
+   -- A failure from before a retry counts only if it lasts.
+   WHERE w.is_watched AND f.since >= w.watched_from AND (f.lasts OR f.since >= w.started_at)),
+failures_in_watch AS (
+  -- A VM that went down during the watch counts even if it is reported after the watch, or after the wait for it.
+  SELECT * FROM failures_after_change
+   WHERE down_since <= watched_until
+     AND since <= ms(:hung_ms)
+         + greatest(watched_until, CASE WHEN seen_before_boot <= watched_until THEN back_at + ms(:hung_ms) END)),
+watched_vms AS MATERIALIZED (
+  SELECT workflow_id, subject, node_id, changed_at, ended_at, boot_id, back_at, instance_id, max(stuck_as) AS stuck_as,
+         -- A start that was requested while the host was down can begin only when the host is back.
+         stuck_as IS NOT NULL AND greatest(since, back_at) > compute_now() - ms(:hung_ms)
+         -- A retry may have fixed what an earlier attempt broke, so those VMs get time to come back.
+         OR lasts AND changed_at < started_at AND least(since, down_since) < started_at
+            AND ended_at > compute_now() - ms(:hung_ms) AS is_awaited
+    FROM failures_in_watch
+   GROUP BY workflow_id, subject, node_id, changed_at, ended_at, boot_id, back_at, instance_id, is_awaited)
+SELECT w.workflow_id, w.subject, w.node_id, to_ms(w.ended_at) AS ended_at_ms, to_ms(w.back_at) AS back_at_ms,
+       i.instance_id, i.owner, w.is_awaited,
        CASE WHEN i.state = 'failed' THEN i.reason
             WHEN i.state = 'lost' THEN 'lost'
             WHEN w.stuck_as = 'starting' THEN coalesce(nullif(i.reason, ''), 'starting')
@@ -105,7 +103,7 @@ SELECT w.workflow_id, w.node_id, to_ms(w.ended_at) AS ended_at_ms, to_ms(w.back_
           WHERE a.node_id = w.node_id AND a.booking_id IS NULL AND a.state <> 'ended'
             AND (SELECT r.state = 'running' AND r.part_of IS NULL FROM instances r WHERE r.allocation_id = a.allocation_id)
        ) END AS running
-  FROM watched_failures w CROSS JOIN LATERAL (SELECT * FROM instances WHERE instance_id = w.instance_id LIMIT 1) i
+  FROM watched_vms w CROSS JOIN LATERAL (SELECT * FROM instances WHERE instance_id = w.instance_id LIMIT 1) i
   LEFT JOIN LATERAL (
     -- The outage of a reboot begins at the host's last heartbeat, which may precede its change.
     SELECT o.since >= w.changed_at - CASE WHEN o.cause = 'host-reboot' THEN ms(:hung_ms) ELSE ms(0) END AS is_new

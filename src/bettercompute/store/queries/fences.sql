@@ -7,10 +7,12 @@ SELECT pool, node_id, number, address::text AS address, state FROM pool_fences
 
 -- name: fences.put
 -- other: under the host's lock
-INSERT INTO pool_fences AS f (pool, node_id, number, address, state, fenced_at)
-VALUES (:pool, :node_id, :number, :address, :state::text, CASE WHEN :state::text = 'fenced' THEN compute_now() END)
+INSERT INTO pool_fences AS f (pool, node_id, number, address, state, fenced_at, was_rebooting)
+VALUES (:pool, :node_id, :number, :address, :state::text, CASE WHEN :state::text = 'fenced' THEN compute_now() END,
+        :is_rebooting)
 ON CONFLICT (pool, node_id, number) DO UPDATE
   SET state = excluded.state, fenced_at = coalesce(f.fenced_at, excluded.fenced_at),
+      was_rebooting = f.was_rebooting OR f.state = 'looking' AND excluded.was_rebooting,
       lifted_at = CASE WHEN excluded.state = 'lifted' THEN compute_now() END;
 
 -- name: fences.last_number
@@ -60,16 +62,25 @@ SELECT (SELECT a.node_id FROM allocations a WHERE a.allocation_id = i.allocation
 
 -- name: fences.is_rebooting
 -- other: read; a reboot runs until its node is back. A rollout's script counts if the host went down at about the time
--- that the script had announced, and has not been back since. Its rollout may have ended before that
-SELECT id FROM commands WHERE node_id = :node_id AND state IN (2, 3, 4) AND kind = 'node.reboot'
+-- that the script had announced, and has not been back since. Its rollout may have ended before that. A rollout also
+-- reboots the host through another node of its machine
+WITH recent AS MATERIALIZED (
+  SELECT rollout_id FROM rollouts WHERE ended_at IS NULL
+   UNION ALL
+  SELECT rollout_id FROM rollouts WHERE ended_at BETWEEN compute_now() - interval '1 day' AND compute_now()),
+machine AS MATERIALIZED (
+  SELECT :node_id::text COLLATE "C" AS node_id
+   UNION
+  SELECT b.node_id FROM recent r CROSS JOIN LATERAL (
+    SELECT node_id FROM rollout_hosts_beside WHERE rollout_id = r.rollout_id AND host_id = :node_id OFFSET 0) b)
+SELECT c.id FROM machine m CROSS JOIN LATERAL (
+  SELECT id FROM commands WHERE node_id = m.node_id AND state IN (2, 3, 4) AND kind = 'node.reboot' LIMIT 1) c
  UNION ALL
 SELECT w.command_id
-  FROM (SELECT rollout_id FROM rollouts WHERE ended_at IS NULL
-         UNION ALL
-        SELECT rollout_id FROM rollouts WHERE ended_at BETWEEN compute_now() - interval '1 day' AND compute_now()) r
+  FROM recent r CROSS JOIN machine m
  CROSS JOIN LATERAL (
    SELECT command_id, at_ms((data ->> 'reboot_due_ms')::bigint) AS due_at
-     FROM workflows WHERE rollout_id = r.rollout_id AND subject = :node_id LIMIT 1) w
+     FROM workflows WHERE rollout_id = r.rollout_id AND subject = m.node_id LIMIT 1) w
   JOIN node_sessions s ON s.node_id = :node_id
  WHERE s.disconnected_at BETWEEN w.due_at - interval '1 minute' AND w.due_at + interval '5 minutes'
    AND s.boot_id = (SELECT sent_boot_id FROM commands WHERE id = w.command_id)

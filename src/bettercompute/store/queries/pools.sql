@@ -95,6 +95,10 @@ SELECT h.pool, h.node_id, h.address, p.ceph_pool, p.monitors, p.writeback, p.sha
        CASE WHEN f.state IN ('fenced', 'lifting') THEN f.number ELSE 0 END AS fence,
        coalesce(f.state, '') AS fence_state,
        (SELECT n.state = 'connected' FROM nodes n WHERE n.node_id = h.node_id) AS connected,
+       -- The condition does not say which pool the host has lost.
+       CASE WHEN (SELECT c.status = 'true' FROM node_conditions c
+                   WHERE c.node_id = h.node_id AND c.type = 'PoolUnreachable')
+            THEN (SELECT count(*) = 1 FROM pool_hosts own WHERE own.node_id = h.node_id) ELSE false END AS is_cut_off,
        coalesce(b.serial, 0) AS probe_serial, coalesce(b.image_id, '') AS probe_image_id,
        coalesce(b.key_id, '') AS probe_key_id, b.probed_serial, coalesce(b.problem, '') AS problem
   FROM pool_hosts h

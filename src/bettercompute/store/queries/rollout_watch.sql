@@ -1,28 +1,53 @@
 -- What becomes of a rollout's nodes after their change.
 
+-- name: rollout_watch.remember_hosts_beside
+-- other: under the rollout's lock; a retry keeps the conditions from before the first change. A host that is offline
+-- already can show no harm
+INSERT INTO rollout_hosts_beside AS b (rollout_id, host_id, node_id, conditions_before)
+SELECT :rollout_id, pair.host_id, pair.node_id,
+       to_jsonb(ARRAY (SELECT d.type FROM node_conditions d WHERE d.node_id = pair.host_id AND d.status = 'true'))
+  FROM unnest(:host_ids::text[], :node_ids::text[]) AS pair (host_id, node_id)
+ WHERE (SELECT n.state = 'connected' FROM nodes n WHERE n.node_id = pair.host_id)
+ON CONFLICT (rollout_id, host_id, node_id) DO UPDATE SET conditions_before = excluded.conditions_before
+ WHERE (SELECT NOT w.data ? 'first_change_ms' FROM workflows w WHERE w.rollout_id = b.rollout_id AND w.subject = b.node_id);
+
 -- name: rollout_watch.offline
--- other: read at each step; begins at the few offline nodes, not at the many changed ones. A node is not to blame
--- while no gateway has been up for long enough, or while an operator's command restarts it. A drained host is watched
--- until the rollout ends, because it may get its first VMs long after its turn. A node whose script has failed cannot
--- fail again, so it counts only for as long as a changed one has to return
+-- other: read at each step; begins at the few offline nodes, not at the many changed ones. A turn has one row, which is
+-- about its own node if that is offline
 WITH gone AS MATERIALIZED (
-  SELECT n.node_id FROM nodes n
-   WHERE n.state IN ('disconnected', 'unreachable') AND n.state_changed_at >= at_ms(:created_at_ms::bigint))
-SELECT w.workflow_id, w.subject, to_ms(s.disconnected_at) AS since_ms,
-       w.state <> 'succeeded' OR NOT EXISTS (SELECT FROM leases l WHERE l.expires_at > compute_now() AND NOT l.draining
-                      AND l.started_at < compute_now() - ms(:return_ms))
-       OR EXISTS (SELECT FROM commands c WHERE c.node_id = w.subject AND c.state IN (2, 3, 4)
-                     AND c.kind = ANY (:restarting_kinds::text[])
-                     AND c.dispatched_at > compute_now() - ms(:restart_ms)) AS excused
-  FROM gone
-  JOIN workflows w ON w.rollout_id = :rollout_id AND w.subject = gone.node_id
-  JOIN node_sessions s ON s.node_id = gone.node_id
- WHERE w.state = 'succeeded' AND NOT w.forgiven
-   AND (w.type = 'drain' AND to_ms(s.disconnected_at) >= coalesce((w.data ->> 'reopened_ms')::bigint, 0)
-        OR s.disconnected_at <= w.ended_at + ms(:watch_ms) + CASE WHEN w.canary THEN ms(:soak_ms) ELSE ms(0) END)
-    OR w.state NOT IN ('succeeded', 'running') AND to_ms(s.disconnected_at) <= (w.data ->> 'may_reboot_until_ms')::bigint
-   AND s.disconnected_at > compute_now() - ms(:return_ms)
- ORDER BY w.subject;
+  SELECT n.node_id, n.state_changed_at, (SELECT s.disconnected_at FROM node_sessions s WHERE s.node_id = n.node_id)
+    FROM nodes n
+   WHERE n.state IN ('disconnected', 'unreachable') AND n.state_changed_at >= at_ms(:created_at_ms::bigint)),
+after_change AS (
+  -- A node is not to blame while no gateway has been up for long enough, or while an operator's command restarts it.
+  SELECT w.workflow_id, w.subject, gone.node_id, gone.disconnected_at,
+         NOT EXISTS (SELECT FROM leases l WHERE l.expires_at > compute_now() AND NOT l.draining
+                        AND l.started_at < compute_now() - ms(:return_ms))
+         OR EXISTS (SELECT FROM commands c WHERE c.node_id IN (w.subject, gone.node_id) AND c.state IN (2, 3, 4)
+                       AND c.kind = ANY (:restarting_kinds::text[])
+                       AND c.dispatched_at > compute_now() - ms(:restart_ms)) AS excused
+    FROM gone CROSS JOIN LATERAL {blamed_turn gone.node_id gone.state_changed_at} w
+   WHERE w.is_watched AND gone.disconnected_at <= w.watched_until
+     AND to_ms(gone.disconnected_at) >= coalesce((w.data ->> 'reopened_ms')::bigint, 0)),
+after_failed_script AS (
+  -- Such a node cannot fail again, so it counts only for as long as a changed one has to return.
+  SELECT w.workflow_id, w.subject, gone.node_id, gone.disconnected_at, true AS excused
+    FROM gone JOIN workflows w ON w.rollout_id = :rollout_id AND w.subject = gone.node_id
+   WHERE w.state NOT IN ('succeeded', 'running') AND gone.disconnected_at > compute_now() - ms(:return_ms)
+     AND to_ms(gone.disconnected_at) <= (w.data ->> 'may_reboot_until_ms')::bigint)
+SELECT DISTINCT ON (subject) workflow_id, subject, node_id, to_ms(disconnected_at) AS since_ms, excused
+  FROM (TABLE after_change UNION ALL TABLE after_failed_script) offline
+ ORDER BY subject, node_id = subject DESC, node_id;
+
+-- name: rollout_watch.fenced
+-- other: read at each step; begins at the few fences since the rollout began, also the lifted ones. A fence from
+-- before a retry is over, like a crash
+WITH fences AS MATERIALIZED (
+  SELECT node_id, created_at FROM pool_fences WHERE fenced_at >= at_ms(:created_at_ms::bigint) AND NOT was_rebooting)
+SELECT DISTINCT w.workflow_id, w.subject, f.node_id
+  FROM fences f CROSS JOIN LATERAL {blamed_turn f.node_id f.created_at} w
+ WHERE w.is_watched AND f.created_at BETWEEN greatest(w.watched_from, w.started_at) AND w.watched_until
+ ORDER BY w.subject, f.node_id;
 
 -- name: rollout_watch.expect_reboots
 -- other: under the rollout's lock; it is in `data`, because a retry resets the workflow's end and its command
@@ -104,7 +129,7 @@ SELECT h.node_id,
 -- explains a reboot if it was sent to any node of that machine in the boot that has ended, and had not finished long
 -- before that boot's last heartbeat, or had scheduled a reboot for about then. A drained host's own script does not:
 -- its turn has waited for that reboot, and the host has been open to VMs since. A boot that ended before the rollout was
--- reopened is excused too
+-- reopened is excused too. This needs no `blamed_turn`: a node reboots with its machine, and a soak has its own rule
 WITH booted AS MATERIALIZED (
   SELECT node_id, boot_id, seen_before_boot FROM node_sessions WHERE seen_before_boot >= at_ms(:since_ms::bigint))
 SELECT w.workflow_id, w.subject, (to_ms(s.seen_before_boot) < (w.data ->> 'reopened_ms')::bigint) IS TRUE OR EXISTS (

@@ -1,12 +1,17 @@
--- Hosts that have lost their storage while a rollout runs.
+-- Hosts that have lost something that their customers need while a rollout runs, such as storage or the network.
 
--- name: storage_losses.list
--- other: read at each step; begins at the few hosts without storage, not at the many changed ones
+-- name: resource_losses.list
+-- other: read at each step; begins at the few hosts with such a loss, not at the many changed ones
 WITH signs AS (
   SELECT node_id, type AS sign, changed_at AS since, type = 'PoolUnreachable' AS is_of_pool, false AS are_vms_down
     FROM node_conditions
    WHERE status = 'true' AND type IN ('PoolUnreachable', 'HostDiskFull', 'HostUnfit')
      AND (type <> 'HostUnfit' OR reason = 'no-folder')
+   UNION ALL
+  -- A host without customers may have these while it is being set up.
+  SELECT c.node_id, c.type, c.changed_at, false, false FROM node_conditions c
+   WHERE c.status = 'true' AND c.type IN ('ForwardingBlocked', 'RuntimeDown', 'CapacityShort')
+     AND (SELECT true FROM allocations a WHERE a.node_id = c.node_id AND a.state <> 'ended' LIMIT 1)
    UNION ALL
   -- Only a host with a running guest probes its pool. Without one, failed starts are the sign.
   SELECT o.node_id, o.cause, min(o.since), true, true FROM outages o
@@ -26,30 +31,21 @@ losses AS MATERIALIZED (
                      FROM instances i WHERE i.allocation_id = t.allocation_id)) AS pools
     FROM signs s
    WHERE s.since >= at_ms(:since_ms::bigint) AND (SELECT n.state = 'connected' FROM nodes n WHERE n.node_id = s.node_id))
-SELECT l.node_id, l.pools, l.sign, to_ms(l.since) AS since_ms, w.follows_change IS TRUE AS follows_change,
-       CASE WHEN w.follows_change AND w.is_watched THEN w.workflow_id END AS workflow_id,
+SELECT l.node_id, l.pools, l.sign, to_ms(l.since) AS since_ms, follows_change, coalesce(w.subject, '') AS subject,
+       CASE WHEN follows_change AND w.is_watched THEN w.workflow_id END AS workflow_id,
        greatest(to_ms(l.since), to_ms(w.ended_at), (w.data ->> 'pool_at_fault_ms')::bigint) AS unexplained_since_ms,
        l.are_vms_down OR (SELECT s.seen_before_boot >= w.changed_at - ms(:hung_ms)
                             FROM node_sessions s WHERE s.node_id = l.node_id) IS TRUE AS must_start_vms
-  FROM losses l
-  LEFT JOIN LATERAL (
-    SELECT workflow_id, type, data, ended_at, changed_at,
-           -- The retry of a spec ends as `unchanged`, because the first attempt has published it.
-           (state = 'succeeded' OR state = 'skipped' AND reason = 'unchanged' AND changed_at < started_at)
-           AND NOT forgiven AS is_watched,
-           l.since BETWEEN changed_at AND coalesce(greatest(ended_at, soak_restarted_at), compute_now()) + ms(:watch_ms)
-                                          + CASE WHEN canary THEN ms(:soak_ms) ELSE ms(0) END
-           -- A host that is still being drained has not had its command.
-           AND (NOT data @> '{"phase": "draining"}' OR data ? 'first_change_ms') AS follows_change
-      FROM workflows, coalesce(at_ms((data ->> 'first_change_ms')::bigint), started_at) AS changed_at
-     WHERE rollout_id = :rollout_id AND subject = l.node_id LIMIT 1) w ON true
+  FROM losses l LEFT JOIN LATERAL {blamed_turn l.node_id l.since} w ON true
+ CROSS JOIN coalesce(l.since BETWEEN w.watched_from AND w.watched_until, false) AS follows_change
  -- A restart of bcd makes an old condition look new, and a reboot turns a lost pool into failed starts.
- WHERE (w.data -> 'conditions_before' ? CASE WHEN l.is_of_pool THEN 'PoolUnreachable' ELSE l.sign END) IS NOT TRUE
-   -- A drained host's own disks have passed its check, and the next drain may fill them.
-   AND CASE WHEN l.is_of_pool THEN l.pools <> '{}' ELSE w.follows_change AND w.type <> 'drain' END
+ WHERE (w.conditions_before ? CASE WHEN l.is_of_pool THEN 'PoolUnreachable' ELSE l.sign END) IS NOT TRUE
+   AND CASE WHEN l.is_of_pool THEN l.pools <> '{}' ELSE follows_change END
+   -- A drained host is watched for days, in which the next drain may fill its disks, and a GPU may break by itself.
+   AND (w.type = 'drain' AND l.sign IN ('HostDiskFull', 'HostUnfit', 'CapacityShort')) IS NOT TRUE
  ORDER BY l.node_id, l.sign;
 
--- name: storage_losses.down_pools
+-- name: resource_losses.down_pools
 -- other: read only while a host lacks a pool; stops at the first host that runs a VM there and does not complain
 SELECT p.name FROM unnest(:pools::text[]) AS p (name)
  WHERE (SELECT true FROM pool_hosts h
@@ -63,7 +59,7 @@ SELECT p.name FROM unnest(:pools::text[]) AS p (name)
                    AND (SELECT i.state = 'running' FROM instances i WHERE i.allocation_id = t.allocation_id) LIMIT 1)
          LIMIT 1) IS NULL;
 
--- name: storage_losses.excuse
+-- name: resource_losses.excuse
 -- other: under the rollout's lock; a condition leaves no row when it ends, so nothing else remembers a pool's outage
 UPDATE workflows SET data = data || jsonb_build_object('pool_at_fault_ms', :now_ms::bigint)
  WHERE workflow_id = ANY (:workflow_ids::text[]);
