@@ -170,3 +170,18 @@ async def test_no_drain_begins_while_a_failover_waits_for_capacity(storage):
         return not (await storage.ask("GET", path))["nodes"]["waiting"]
 
     await until(has_begun)
+
+
+async def test_a_changed_host_whose_vms_have_failed_over_halts_the_rollout(storage):
+    await storage.add_pool(failover=True)
+    path = await begin(storage, "h1", "h2", pause_ms=600_000)
+
+    async def is_h1_changed():
+        return (await storage.ask("GET", path))["nodes"]["succeeded"]
+
+    await until(is_h1_changed)
+    await storage.host_is("h1", "")
+    vm = await storage.create("web", pool="fast", node_id="h1")
+    await storage.isolate("h1")
+    await leaves(storage, vm)
+    assert await says(storage, path, "1 node failed") == 0
