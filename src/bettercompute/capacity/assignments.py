@@ -347,6 +347,11 @@ def _has_other_model(allocation: Allocation, node: Node) -> bool:
     return bool(allocation.model and models) and gpu_models.current_name(allocation.model) not in models
 
 
+def _lacks_booked_model(allocation: Allocation, node: Node) -> bool:
+    """Return whether some booked GPU is of another model, or seems to be."""
+    return _has_other_model(allocation, node) or bool(_swapped_gpus(allocation, node))
+
+
 def _swapped_gpus(allocation: Allocation, node: Node) -> dict[str, str]:
     """Return the model of each booked device that is certainly not of the booked model."""
     booked = gpu_models.current_name(allocation.model)
@@ -776,7 +781,7 @@ def _risk(allocation: Allocation, node: Node, obstacle: str, holders: Mapping[st
         return DEVICE_MISSING
     if fault_risk:
         return fault_risk
-    if _has_other_model(allocation, node) or _swapped_gpus(allocation, node):
+    if _lacks_booked_model(allocation, node):
         return DEVICE_MISSING
     if allocation.binding == KUBERNETES and node.room is not None and not is_cluster_of(node.room, allocation.owner):
         return OTHER_CLUSTER

@@ -24,7 +24,7 @@ from bettercompute.cli.config_file import ConfigFile
 from bettercompute.cli.confirmation import Yes
 from bettercompute.cli.host_choices import read_option_file
 from bettercompute.cli.options import Json
-from bettercompute.cli.restore_report import print_restored
+from bettercompute.cli.restore_report import has_same_settings, print_restored
 from bettercompute.cli.signals import interrupt_by_signals
 from bettercompute.cli.times import parse_past
 from bettercompute.errors import Refused
@@ -363,7 +363,7 @@ def restore(
         )
     print_restored(restored, config, json=json, is_latest=until is None)
     old_config_file = server_config.state_path / restoring.SAVED_CONFIGURATION
-    if old_config_file.exists() and (config is None or old_config_file.read_bytes() != config.read_bytes()):
+    if old_config_file.exists() and not has_same_settings(old_config_file, config):
         output.note(f"the old server had another configuration, which is in {old_config_file}")
         with contextlib.suppress(Refused):  # it may name files that are not here yet
             old_config = load(old_config_file)

@@ -8,11 +8,30 @@ from typing import TYPE_CHECKING
 
 from bettercompute.cli import output
 from bettercompute.cli.key_folder import serve_command
+from bettercompute.text import files
 
 if TYPE_CHECKING:
     from bettercompute.server.backup import RestoreResult
 
 __all__: list[str] = []
+
+
+def has_same_settings(old_config: Path, config: Path | None) -> bool:
+    """Return whether two configuration files set the same. Their comments differ if different releases wrote them."""
+    try:
+        return _read_settings(old_config) == ({} if config is None else _read_settings(config))
+    except OSError, ValueError:
+        return False
+
+
+def _read_settings(config: Path) -> dict[str, object]:
+    """Leave out the tables that have only a header, as in the packages' file."""
+    return _without_empty_tables(files.parse_toml(files.read(config)))
+
+
+def _without_empty_tables(table: Mapping[str, object]) -> dict[str, object]:
+    cleaned = {key: _without_empty_tables(value) if isinstance(value, dict) else value for key, value in table.items()}
+    return {key: value for key, value in cleaned.items() if value != {}}
 
 
 def print_restored(restored: RestoreResult, config: Path | None, *, json: bool, is_latest: bool = False) -> None:
