@@ -502,3 +502,67 @@ async def test_a_new_vm_avoids_a_host_that_has_lost_the_pool_unless_all_have(sho
     order = {"name": "new", "image": "demo", "plan": "small", "owner": "acme", "pool": played_pool.POOL}
     answer = await shop.send("POST", "instances", order)
     assert answer.is_success == is_placed, answer.text
+
+
+async def test_a_condition_from_before_a_slow_reboot_gets_time_after_it(shop, patching):
+    await drain_and_change_h1(shop, patching)
+    await shop.database.query("UPDATE node_sessions SET capabilities = capabilities || '{reboot}'")
+    await shop.ask("POST", "commands", {"kind": "node.reboot", "nodes": ["h1"]})
+    await shop.database.query(
+        "UPDATE commands SET state = 4, sent_boot_id = 'h1', dispatched_at = compute_now() WHERE kind = 'node.reboot'"
+    )
+    await lose(shop, "h1", condition="RuntimeDown")  # libvirt stops before bcd does
+    await patching.set_state("h1", "disconnected")
+    await patching.work(after_s=660)
+    await reboot(shop, "h1", "second")
+    await patching.set_state("h1", "connected")
+    await shop.database.query("UPDATE commands SET state = 5, finished_at = compute_now() WHERE kind = 'node.reboot'")
+    await patching.work(after_s=5)
+    assert (await patching.node()).startswith("succeeded")
+    assert "h1" in await patching.enabled()
+
+
+@pytest.mark.parametrize("keeps_reconnecting", [False, True])
+async def test_a_host_gets_time_to_report_after_it_reconnects(shop, patching, keeps_reconnecting):
+    await change_h1(patching)
+    await lose(shop, "h1", condition="RuntimeDown")
+    for _ in range(8 if keeps_reconnecting else 1):
+        await shop.turn_to(shop.now_ms + 180_000)
+        await shop.database.query("UPDATE node_sessions SET connected_at = compute_now() WHERE node_id = 'h1'")
+    assert await outcome(patching, 5) == ("halted" if keeps_reconnecting else "running", [])
+
+
+@pytest.mark.parametrize("recovers", [True, False])
+async def test_a_later_script_may_stop_the_runtime_of_a_drained_host_while_it_runs(shop, patching, recovers):
+    await drain_and_change_h1(shop, patching)
+    await shop.ask("POST", f"{patching.path}/pause")
+    await Patching(shop, None).begin_script(["h1"], drain=False, timeout_ms=3_600_000)
+    await shop.database.query("UPDATE commands SET state = 4, dispatched_at = compute_now() WHERE state = 1")
+    await lose(shop, "h1", condition="RuntimeDown")
+    await patching.work(after_s=900)
+    await shop.database.query("UPDATE commands SET state = 5, finished_at = compute_now() WHERE state = 4")
+    await patching.work(after_s=30)
+    assert "h1" in await patching.enabled()
+    if recovers:
+        await regain(shop, "h1")
+    await patching.work(after_s=91)
+    assert ("h1" in await patching.enabled()) == recovers
+
+
+async def test_a_host_that_was_cut_off_before_its_turn_may_be_declared_lost(shop, patching):
+    await lose(shop, "h1")
+    await change_h1(patching)
+    await fence(shop, "h1")
+    assert await outcome(patching, 61) == ("running", ["h2"])
+
+
+async def test_a_rollout_goes_on_when_it_is_resumed_after_a_fence(shop, patching):
+    await add_agent_beside_h1(shop)
+    await change_agent(patching, ["agent", "h1", "h2"])
+    await patching.work(after_s=61)
+    await patching.end_script("h1", 5)
+    await lose(shop, "h1", condition="RuntimeDown")
+    await fence(shop, "h1")
+    assert await outcome(patching, 1) == ("halted", [])
+    await shop.ask("POST", f"{patching.path}/resume", {"retry_failed": True})
+    assert await outcome(patching, 601) == ("running", ["h2"])

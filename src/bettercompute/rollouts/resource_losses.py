@@ -43,7 +43,10 @@ class ResourceLoss:
     workflow_id: str | None
     """Set if the rollout must judge the loss: it follows a change that has succeeded, and the host is still watched."""
     unexplained_since_ms: int
-    """The latest of the loss, the end of the host's turn, and the last time when the pool was at fault."""
+    """The latest of the loss, the end of the host's turn, its return, and the last time when the pool was at fault.
+
+    A later script or reboot during which a local loss began explains that loss until it ends.
+    """
     must_start_vms: bool
     """The host has rebooted, or its VMs are down. It may need long to show that it has the resource back."""
 

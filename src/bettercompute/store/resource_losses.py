@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from bettercompute.rollouts.failing_vms import HUNG_MS
 from bettercompute.rollouts.resource_losses import ResourceLoss, ResourceLosses
 from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.rollout_watch import REBOOTING_KINDS
 from bettercompute.store.rollouts import StoredRollout
 
 __all__: list[str] = []
@@ -23,6 +24,7 @@ async def during(queries: Queries, rollout: StoredRollout) -> ResourceLosses:
         watch_ms=rollout.watch_ms,
         soak_ms=rollout.soak_ms,
         hung_ms=HUNG_MS,
+        changing_kinds=REBOOTING_KINDS,
     )
     losses = [ResourceLoss(**dict(row)) for row in rows]
     pools = sorted({pool for loss in losses for pool in loss.pools})

@@ -25,7 +25,7 @@ from bettercompute.store.rollouts import EndedNode, StoredRollout
 __all__ = ["OfflineNode", "canaries", "has_steady_gateway", "offline", "remember", "resting"]
 
 _RESTARTING_KINDS: Final = [kind.name for kind in KINDS.values() if kind.self_terminating]
-_REBOOTING_KINDS: Final = [name for name in KINDS if may_reboot_node(name)]
+REBOOTING_KINDS: Final = [name for name in KINDS if may_reboot_node(name)]
 # The last stored heartbeat of a node that crashes at once can be older than the rollout.
 _HEARTBEAT_LAG_MS: Final = 5 * 60_000
 # Canaries are read in pages, because each row has a whole status report.
@@ -213,7 +213,7 @@ async def rebooted(queries: Queries, rollout: StoredRollout) -> list[RebootedNod
         rollout_id=rollout.rollout_id,
         since_ms=since_ms,
         watch_ms=rollout.watch_ms,
-        rebooting_kinds=_REBOOTING_KINDS,
+        rebooting_kinds=REBOOTING_KINDS,
         delay_ms=WATCH_MS,
     )
     return [RebootedNode(**dict(row)) for row in rows]

@@ -33,7 +33,15 @@ losses AS MATERIALIZED (
    WHERE s.since >= at_ms(:since_ms::bigint) AND (SELECT n.state = 'connected' FROM nodes n WHERE n.node_id = s.node_id))
 SELECT l.node_id, l.pools, l.sign, to_ms(l.since) AS since_ms, follows_change, coalesce(w.subject, '') AS subject,
        CASE WHEN follows_change AND w.is_watched THEN w.workflow_id END AS workflow_id,
-       greatest(to_ms(l.since), to_ms(w.ended_at), (w.data ->> 'pool_at_fault_ms')::bigint) AS unexplained_since_ms,
+       greatest(
+         to_ms(l.since), to_ms(w.ended_at), (w.data ->> 'pool_at_fault_ms')::bigint,
+         -- A host cannot withdraw a condition while it is offline. The cap is for one that keeps reconnecting.
+         (SELECT to_ms(least(s.connected_at, l.since + 2 * ms(:hung_ms))) FROM node_sessions s
+           WHERE s.node_id = l.node_id AND s.connected_at > l.since),
+         -- A later script may stop a service while it works. Pools are left out, because all hosts lose them at once.
+         (SELECT to_ms(max(coalesce(c.finished_at, compute_now()))) FROM commands c
+           WHERE NOT l.is_of_pool AND c.node_id = l.node_id AND c.kind = ANY (:changing_kinds::text[])
+             AND c.state > 1 AND c.dispatched_at BETWEEN w.ended_at AND l.since)) AS unexplained_since_ms,
        l.are_vms_down OR (SELECT s.seen_before_boot >= w.changed_at - ms(:hung_ms)
                             FROM node_sessions s WHERE s.node_id = l.node_id) IS TRUE AS must_start_vms
   FROM losses l LEFT JOIN LATERAL {blamed_turn l.node_id l.since} w ON true

@@ -47,6 +47,8 @@ WITH fences AS MATERIALIZED (
 SELECT DISTINCT w.workflow_id, w.subject, f.node_id
   FROM fences f CROSS JOIN LATERAL {blamed_turn f.node_id f.created_at} w
  WHERE w.is_watched AND f.created_at BETWEEN greatest(w.watched_from, w.started_at) AND w.watched_until
+   -- If the change has not brought the pool back, an operator fences the host to fail its VMs over.
+   AND NOT w.conditions_before ? 'PoolUnreachable'
  ORDER BY w.subject, f.node_id;
 
 -- name: rollout_watch.expect_reboots
