@@ -6,6 +6,8 @@ through these phases.
 
 from __future__ import annotations
 
+from typing import Final
+
 from bettercompute.controllers.rollout_clocks import Clocks
 from bettercompute.controllers.rollout_watch import HostHealth
 from bettercompute.rollouts.draining import Phase
@@ -23,9 +25,15 @@ from bettercompute.store.rollouts import StoredRollout
 
 __all__ = ["take_steps"]
 
+_HEALTHY: Final = HostHealth(failed={}, in_doubt={}, pool_faults={})
+
 
 async def take_steps(
-    context: ServiceContext, transaction: Transaction, rollout: StoredRollout, clocks: Clocks, health: HostHealth
+    context: ServiceContext,
+    transaction: Transaction,
+    rollout: StoredRollout,
+    clocks: Clocks,
+    health: HostHealth = _HEALTHY,
 ) -> bool:
     """Advance each running node of a locked rollout. Return whether any has changed."""
     nodes = await rollouts.running(transaction, rollout_id=rollout.rollout_id, overdue_after_ms=0)

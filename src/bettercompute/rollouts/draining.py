@@ -249,7 +249,7 @@ def _next_step_of_drain(facts: Facts) -> Step:
 
 
 def _next_step_after_command(facts: Facts) -> Step:
-    problem = (facts.unfit or facts.unproven) if facts.is_present else "it has not reported its capacity"
+    problem = (facts.unfit or facts.unproven) if facts.is_present else "it is offline, or has not reported its capacity"
     if not problem:
         return EndWorkflow(WorkflowState.SUCCEEDED)
     is_check_due_soon = facts.first_check_age_ms is not None and facts.first_check_age_ms < _FIRST_CHECK_MS

@@ -42,7 +42,7 @@ class OfflineNode:
     workflow_id: str
     subject: str
     """The node that has had the turn."""
-    node_id: str
+    node_id: str = ""
     """The offline node: `subject`, or the host beside it."""
     since_ms: int
     excused: bool
