@@ -11,5 +11,6 @@ CREATE TABLE rollout_hosts_beside (
 );
 
 -- The host was offline for an announced reboot while this fence was being set.
-ALTER TABLE pool_fences ADD COLUMN was_rebooting boolean NOT NULL DEFAULT false;
+-- An earlier release does not say, and its fences must not fail a rollout.
+ALTER TABLE pool_fences ADD COLUMN was_rebooting boolean NOT NULL DEFAULT true;
 CREATE INDEX pool_fences_fenced ON pool_fences (fenced_at) WHERE fenced_at IS NOT NULL;
