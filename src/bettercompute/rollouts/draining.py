@@ -94,6 +94,10 @@ class Facts:
     """How long its first check has been under way. None: it has none, or that has ended."""
     migrations_held: str = ""
     """Why no migration may begin although the rollout runs, such as a pause of snapshots. Empty: one may."""
+    needs_retry: bool = False
+    """Its drain has halted, or a guest's migration has failed. Free capacity would not help."""
+    failed_on_target: str = ""
+    """The rollout's VMs that have failed on a host which is to blame, and still accepts VMs. Empty: there is none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,6 +234,12 @@ def _leave_to_host(facts: Facts) -> EndWorkflow:
 
 
 def _next_step_of_drain(facts: Facts) -> Step:
+    if facts.failed_on_target:
+        return _failed(
+            "not-drained",
+            f"VMs that the rollout has migrated have failed on their new host ({facts.failed_on_target}): "
+            "repair or disable that host, and resume the rollout with --retry-failed",
+        )
     if facts.is_moving:
         if facts.migrations_held:
             return Drain(f"no further migration begins: {facts.migrations_held}")
@@ -237,7 +247,7 @@ def _next_step_of_drain(facts: Facts) -> Step:
     if not facts.guests:
         return Send()
     # Guests are left, and none of them can be migrated now.
-    if facts.others_progress:
+    if facts.others_progress and not facts.needs_retry:
         return Drain(f"it waits for the rollout's other hosts: {facts.obstacle}")
     stuck_limit_ms = _SETTLING_MS if facts.awaits_memory else _STUCK_MS
     if facts.waited_ms < stuck_limit_ms:
@@ -245,7 +255,8 @@ def _next_step_of_drain(facts: Facts) -> Step:
     other_hosts_hint = (
         "the rollout has disabled other hosts too, which `rollouts cancel` and --max-concurrency 1 avoid; "
     )
-    return _failed("not-drained", (other_hosts_hint if facts.has_company else "") + facts.obstacle)
+    may_lack_their_capacity = facts.has_company and not facts.needs_retry
+    return _failed("not-drained", (other_hosts_hint if may_lack_their_capacity else "") + facts.obstacle)
 
 
 def _next_step_after_command(facts: Facts) -> Step:

@@ -47,11 +47,16 @@ async def begin(
     leaves_stopped: bool = False,
     new_ports: bool = False,
     restartable: Collection[str] | None = None,
+    since_ms: int | None = None,
 ) -> None:
-    """Begin a drain, and wake the controller after the commit. The caller holds the host's lock."""
+    """Begin a drain, and wake the controller after the commit. The caller holds the host's lock.
+
+    With `since_ms`, it continues the drain that began then, whose failures still count.
+    """
     await transaction.execute(
         "drains.begin",
         node_id=node_id,
+        since_ms=since_ms,
         asked_by=asked_by,
         selector=selector,
         live=live,

@@ -4,7 +4,16 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, fields
 
-from bettercompute.rollouts.failing_vms import ARRIVAL_MS, HISTORY_MS, HUNG_MS, RECENT_MS, FailingVm, awaits_storage
+from bettercompute.rollouts.failing_vms import (
+    ARRIVAL_MS,
+    HISTORY_MS,
+    HUNG_MS,
+    RECENT_MS,
+    TARGET_MS,
+    FailingVm,
+    Target,
+    awaits_storage,
+)
 from bettercompute.rollouts.pace import return_within_ms
 from bettercompute.store.database import Queries, Row
 from bettercompute.store.rollouts import StoredRollout
@@ -62,10 +71,25 @@ async def on_changed_hosts(queries: Queries, rollout: StoredRollout) -> list[Cha
 
 async def after_leaving(queries: Queries, node_id: str, *, since_ms: int) -> list[FailingVm]:
     """Return the VMs that have left a host since `since_ms`, and have crashed or failed soon after their arrival."""
+    return list(dict.fromkeys(map(_vm, await _failed_arrivals(queries, [node_id], since_ms=since_ms))))
+
+
+async def on_targets(queries: Queries, rollout: StoredRollout) -> list[Target]:
+    """Return the hosts on which VMs from a rollout's drains have failed on arrival, lately and since its last retry."""
+    [drained] = await queries.fetch("failing_vms.drained_by_rollout", rollout_id=rollout.rollout_id)
+    since_ms = max(rollout.created_at_ms, drained["retried_ms"] or 0, rollout.now_ms - TARGET_MS)
+    targets: dict[str, Target] = {}
+    for row in await _failed_arrivals(queries, drained["node_ids"] or [], since_ms=since_ms):
+        target = targets.setdefault(row["node_id"], Target(node_id=row["node_id"], arrived=row["arrived"], vms=[]))
+        target.vms.append(_vm(row))
+    return list(targets.values())
+
+
+async def _failed_arrivals(queries: Queries, node_ids: list[str], *, since_ms: int) -> list[Row]:
     rows = await queries.fetch(
-        "failing_vms.after_leaving", node_id=node_id, since_ms=since_ms, arrival_ms=ARRIVAL_MS, history_ms=HISTORY_MS
+        "failing_vms.after_leaving", node_ids=node_ids, since_ms=since_ms, arrival_ms=ARRIVAL_MS, history_ms=HISTORY_MS
     )
-    return [_vm(row) for row in rows]
+    return list(rows)
 
 
 def _vm(row: Row) -> FailingVm:

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 from bettercompute.capacity.placement import LABEL_KEYS, Demand
 from bettercompute.capacity.rehearsal import Rehearsal
 from bettercompute.delivery import selectors
-from bettercompute.delivery.interruptions import PAUSED, Cancel, Verdict
+from bettercompute.delivery.interruptions import CALLER_REVOKED, PAUSED, Cancel, Verdict
 from bettercompute.delivery.pauses import ALL_KINDS
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
@@ -207,6 +207,12 @@ async def progress(queries: Queries, node_id: str, drain: Drain | None) -> list[
         else replace(leaving, reason=drain.skipped.get(leaving.instance.instance_id, ""))
         for leaving in remaining
     ]
+
+
+async def needs_retry(queries: Queries, node_id: str, drain: Drain) -> bool:
+    """Return whether a failure keeps an instance on the host, so that no free capacity would let the drain finish."""
+    remaining = await _remaining(queries, node_id, since_ms=drain.since_ms, leaves_stopped=drain.leaves_stopped)
+    return any(leaving.reason for leaving in remaining)
 
 
 async def foresee(
@@ -561,7 +567,7 @@ def _status_from_last_migration(instance: Instance, last: Workflow | None, *, si
     if since_ms is None or (last.ended_at_ms or 0) < since_ms:  # a failure before this drain does not count
         return Leaving(instance=instance)
     stayed = Leaving(instance=instance, is_restarting=instance.state is State.STARTING)
-    if last.reason == PAUSED:  # a pause is no failure, so the drain tries again
+    if last.reason in (PAUSED, CALLER_REVOKED):  # an interruption is no failure, so the drain tries again
         return stayed
     return replace(stayed, reason=f"its migration did not succeed ({last.message}): {_retry_hint(instance.node_id)}")
 

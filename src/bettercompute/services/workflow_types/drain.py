@@ -18,7 +18,8 @@ from typing import Any, Final
 from bettercompute.capacity import placement
 from bettercompute.capacity.occupancy import Occupancy
 from bettercompute.capacity.room import Host
-from bettercompute.rollouts import draining
+from bettercompute.delivery.interruptions import Cancel
+from bettercompute.rollouts import draining, failing_vms
 from bettercompute.rollouts.draining import Facts, Phase
 from bettercompute.rollouts.pace import RolloutState
 from bettercompute.rollouts.waiting import describe_moment
@@ -33,6 +34,7 @@ from bettercompute.services.workflow_types.command import CommandWork, fail_inca
 from bettercompute.services.workflow_types.work import ACTOR, cancel_commands
 from bettercompute.store import bookings, capacity, rollout_watch, rollouts
 from bettercompute.store import drains as stored_drains
+from bettercompute.store import failing_vms as stored_failing_vms
 from bettercompute.store.database import Transaction
 from bettercompute.store.occupancy import hosts_beside
 from bettercompute.store.rollouts import EndedNode, ReadyNode, RunningNode, StartedNode, StoredRollout
@@ -288,7 +290,18 @@ class Turn:
             obstacle=obstacle,
             awaits_memory=placement.MEMORY_IN_USE in obstacle,
             migrations_held="" if verdict is None else verdict.message,
+            needs_retry=drain is not None and bool(obstacle) and await drains.needs_retry(transaction, node_id, drain),
+            failed_on_target=await self._describe_failures_on_target(transaction) if guests else "",
         )
+
+    async def _describe_failures_on_target(self, transaction: Transaction) -> str:
+        """Describe the VMs that have failed on a broken host which could get more. Empty: there is no such host."""
+        for target in await stored_failing_vms.on_targets(transaction, self.rollout):
+            if failing_vms.is_target_at_fault(target) and any(
+                host.enabled for host in await capacity.hosts(transaction, node_ids=[target.node_id])
+            ):
+                return failing_vms.describe(target.vms)
+        return ""
 
     def _why_newly_unfit(self, host: Host) -> str:
         """Return what the host misses since its turn. It need not meet the requirements that it missed before."""
@@ -384,10 +397,21 @@ class Turn:
         )
 
     async def _keep_draining(self, transaction: Transaction) -> dict[str, Any]:
-        """Begin a drain, unless the host has one. Return the data to store, which identifies the new drain."""
-        rollout, node_id = self.rollout, self.node.subject
+        """Begin a drain, unless the host has one. Return the data to store, which identifies the new drain.
+
+        After a hold, the earlier drain continues with its failures. Only a retry forgets `drain_since_ms`.
+        """
+        node_id = self.node.subject
         if await stored_drains.get(transaction, node_id) is not None:
             return {}
+        drain = await self._begin_drain(transaction, since_ms=self.node.data.get("drain_since_ms"))
+        if isinstance(await drains.ask(transaction, node_id, drain), Cancel):
+            # The host may have joined again, which would end the earlier drain each time.
+            drain = await self._begin_drain(transaction, since_ms=None)
+        return {"drain_since_ms": None if drain is None else drain.since_ms}
+
+    async def _begin_drain(self, transaction: Transaction, *, since_ms: int | None) -> stored_drains.Drain | None:
+        rollout, node_id = self.rollout, self.node.subject
         await stored_drains.begin(
             transaction,
             node_id,
@@ -395,9 +419,9 @@ class Turn:
             selector=rollout.drain_selector,
             live=True,
             leaves_stopped=True,
+            since_ms=since_ms,
         )
-        drain = await stored_drains.get(transaction, node_id)
-        return {"drain_since_ms": None if drain is None else drain.since_ms}
+        return await stored_drains.get(transaction, node_id)
 
     async def _stop_draining(self, transaction: Transaction) -> None:
         """End the drain that this workflow has begun, but not one that an operator has begun."""

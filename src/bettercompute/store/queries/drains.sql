@@ -3,7 +3,8 @@
 -- name: drains.begin
 -- other: an operator's request, under the host's lock; a second one tries the instances again whose moves failed
 UPDATE capacity
-   SET drain_since = compute_now(), drain_by = :asked_by, drain_selector = :selector, drain_due_at = compute_now(),
+   SET drain_since = coalesce(at_ms(:since_ms::bigint), compute_now()),
+       drain_by = :asked_by, drain_selector = :selector, drain_due_at = compute_now(),
        drain_restored = false, drain_live = :live, drain_leaves_stopped = :leaves_stopped, drain_obstacle = '',
        drain_new_ports = :new_ports, drain_skipped = '{}', drain_restartable = :restartable::text[]
  WHERE node_id = :node_id;

@@ -116,15 +116,22 @@ SELECT w.workflow_id, w.subject, w.node_id, to_ms(w.ended_at) AS ended_at_ms, to
            AND (o.until IS NULL OR o.until > w.changed_at - ms(:history_ms)) LIMIT 1) IS NULL
  ORDER BY w.node_id, i.instance_id;
 
+-- name: failing_vms.drained_by_rollout
+-- other: read at each step of a turn that has VMs to migrate
+SELECT array_agg(subject) FILTER (WHERE data ? 'drain_since_ms') AS node_ids,
+       max((data ->> 'retried_ms')::bigint) AS retried_ms
+  FROM workflows WHERE rollout_id = :rollout_id;
+
 -- name: failing_vms.after_leaving
 -- other: read at each step of a drain; the first of a migration's `node_ids` is its source
 WITH arrivals AS MATERIALIZED (
   SELECT substr(subject, length('instance/') + 1) AS instance_id, data -> 'node_ids' ->> 1 AS node_id, started_at,
-         ended_at + ms(:arrival_ms) AS watched_until
+         ended_at + ms(:arrival_ms) AS watched_until, count(*) OVER (PARTITION BY data -> 'node_ids' ->> 1) AS arrived
     FROM workflows
    WHERE rollout_id IS NULL AND ended_at BETWEEN at_ms(:since_ms::bigint) AND compute_now()
-     AND type = 'move' AND state = 'succeeded' AND data -> 'node_ids' ->> 0 = :node_id)
-SELECT DISTINCT i.instance_id, i.owner, CASE WHEN i.state = 'failed' THEN i.reason ELSE 'crashed' END AS reason,
+     AND type = 'move' AND state = 'succeeded' AND data -> 'node_ids' ->> 0 = ANY (:node_ids::text[]))
+SELECT DISTINCT m.node_id, m.arrived, i.instance_id, i.owner,
+       CASE WHEN i.state = 'failed' THEN i.reason ELSE 'crashed' END AS reason,
        (SELECT true FROM outages o WHERE o.instance_id = i.instance_id AND o.until IS NULL) IS NOT NULL AS is_down,
        false AS is_down_since_reboot
   FROM arrivals m

@@ -283,7 +283,8 @@ UPDATE workflows w
 -- other: an operator resumes the rollout; nodes that were given up as offline are retried too, but not those whose
 -- change was made and then did harm. A drained host may still be disabled, so it does not wait for those untried.
 -- That resets its `tries`, so the canaries remember that their soak is over. `first_change_ms` is the start of the
--- first attempt that may have changed the node: the watch after the retry looks for harm from then on
+-- first attempt that may have changed the node: the watch after the retry looks for harm from then on.
+-- Failed migrations and arrivals count again from `retried_ms`
 WITH soaked AS (
   UPDATE workflows SET data = data || '{"soaked": true}'
    WHERE rollout_id = :rollout_id AND type = 'drain' AND state = 'succeeded' AND canary
@@ -293,7 +294,9 @@ UPDATE workflows
        revision = :revision, tries = CASE WHEN type = 'drain' THEN 0 ELSE tries END,
        data = CASE WHEN agent_id IS NULL AND (command_id IS NOT NULL OR tries > 0 AND type = ANY (:reads_report::text[]))
                         AND reason NOT IN ('away', 'not-taken', 'expired') AND NOT starts_with(reason, 'rejected-')
-                   THEN jsonb_build_object('first_change_ms', to_ms(started_at)) ELSE '{}' END || (data - 'resumed_from')
+                   THEN jsonb_build_object('first_change_ms', to_ms(started_at)) ELSE '{}' END
+              || (data - 'resumed_from' - 'drain_since_ms')
+              || CASE WHEN type = 'drain' THEN jsonb_build_object('retried_ms', to_ms(compute_now())) ELSE '{}' END
  WHERE rollout_id = :rollout_id AND state = 'failed' AND reason NOT IN ('cancelled', 'lost', 'unstable', 'unhealthy')
    AND superseded_by = '' AND NOT data @> '{"excluded": true}'
 RETURNING workflow_id;

@@ -1,0 +1,141 @@
+"""A rollout stops migrating after failed migrations, and to a host on which VMs crash. The test plays the hosts."""
+
+import pytest
+
+from bettercompute.daemon.instances.migration.handover import KEPT, RELEASED
+from bettercompute.protocol import capabilities, messages
+from bettercompute.store import instances, nodes
+from tests.instances.made_up_hosts import add_node
+from tests.instances.migrating_hosts import hosts, linked_room  # noqa: F401 - `hosts` is a fixture
+from tests.instances.patching import Patching
+from tests.instances.reporting_plane import status
+from tests.instances.shop import CLAIMS, api_context, context, folder, shop, store  # noqa: F401 - fixtures
+
+# ruff: noqa: F811 - fixtures
+
+
+class Fleet(Patching):
+    async def add_host(self, node_id, *, vms=0):
+        await add_node(self.shop.database, node_id)
+        labels = capabilities.labels([*CLAIMS, capabilities.INSTANCE_LIVE_MOVE])
+        async with self.shop.database.transaction() as transaction:
+            await nodes.change_labels(transaction, node_id=node_id, source=nodes.SYSTEM, wanted=labels)
+        await self.shop.database.query("UPDATE node_sessions SET capabilities = capabilities || '{reboot}'")
+        await self.shop.ask("POST", "capacity/enable", {"node_ids": [node_id]})
+        await self.hosts.sign(node_id)
+        for number in range(vms):
+            await self.shop.order(f"{node_id}-{number}", owner=f"{node_id}-{number}", node_id=node_id)
+        await self.hosts.sign(node_id)
+
+    async def leave_capacity_on(self, node_id):
+        await self.shop.database.query(
+            "UPDATE capacity SET keep_memory_bytes = CASE WHEN node_id = $1 THEN 0 ELSE 68::bigint << 30 END", node_id
+        )
+
+    async def arrive(self, old, new, *, crashes):
+        """Finish a migration. With `crashes`, all VMs of the target crash and start again."""
+        await self.hosts.sign(old, RELEASED)
+        for node_id in (new, old):
+            await self.hosts.sign(node_id)
+        found = await instances.of_host(self.shop.database, new, statuses=())
+        for state, reason in [(messages.INSTANCE_STATE_FAILED, "crashed"), (None, "")] if crashes else []:
+            await self.shop.turn_to(self.shop.now_ms + 1_000)
+            statuses = [status(vm.entry, state or vm.entry.state, made=True, layout=1, reason=reason) for vm in found]
+            await self.shop.signs(new, *statuses, at_ms=self.shop.now_ms, room=linked_room(new), knows_assignments=True)
+        await self.work(after_s=1)
+
+    async def resume(self, **fields):
+        await self.shop.ask("POST", f"{self.path}/resume", fields)
+        await self.work(after_s=1)
+
+
+@pytest.fixture
+async def fleet(shop, hosts):
+    made = Fleet(shop, hosts)
+    await made.add_host("h3", vms=1)
+    await made.start_gateway()
+    return made
+
+
+@pytest.mark.parametrize("hold", ["pause", "disconnect"])
+async def test_only_a_retry_repeats_a_failed_migration(shop, hosts, fleet, hold):
+    await fleet.leave_capacity_on("h2")
+    await fleet.begin(["h1", "h3"], max_concurrency="2")
+    if hold == "pause":
+        await shop.ask("POST", f"{fleet.path}/pause")
+    else:
+        await fleet.set_state("h1", "disconnected")
+    await fleet.work(after_s=15)
+    await fleet.set_state("h1", "connected")
+    await hosts.sign("h1", KEPT, reason="link-lost", message="the connection was silent")
+    await hosts.sign("h1")
+    await fleet.arrive("h3", "h2", crashes=False)
+    await fleet.resume()
+    await fleet.work(after_s=31)
+    assert (await fleet.state(), await fleet.moves()) == ("halted", 0)
+    assert "its migration did not succeed" in await fleet.node()
+    await fleet.end_command()
+    await fleet.resume(retry_failed=True)
+    assert await fleet.moves() == 1
+
+
+async def crash_two_vms(fleet, *, second_target):
+    await fleet.add_host("h4", vms=1)
+    await fleet.add_host("h5", vms=1)
+    await fleet.add_host("h6")
+    await fleet.leave_capacity_on("h2")
+    await fleet.begin(["h1", "h3", "h4", "h5"])
+    await fleet.arrive("h1", "h2", crashes=True)
+    await fleet.leave_capacity_on(second_target)
+    await fleet.end_command()
+    await fleet.arrive("h3", second_target, crashes=True)
+    await fleet.end_command()
+
+
+async def test_crashes_on_different_targets_do_not_add_up(fleet):
+    await crash_two_vms(fleet, second_target="h6")
+    assert (await fleet.state(), await fleet.moves()) == ("running", 1), await fleet.node("h3")
+
+
+@pytest.mark.parametrize(
+    ("disables", "retries", "expected"),
+    [(False, False, ("failed", 0)), (True, False, ("running", 1)), (False, True, ("running", 1))],
+)
+async def test_crashes_on_one_target_halt_it_until_a_retry_or_until_that_host_is_disabled(
+    shop, fleet, disables, retries, expected
+):
+    await crash_two_vms(fleet, second_target="h2")
+    assert (await fleet.state(), await fleet.moves()) == ("halted", 0)
+    assert "failed on their new host (2 crashed)" in await fleet.node("h4")
+    if disables:
+        await shop.ask("POST", "capacity/disable", {"node_ids": ["h2"]})
+        await fleet.leave_capacity_on("h6")
+    await fleet.resume(retry_failed=retries)
+    assert (await fleet.state(), await fleet.moves()) == expected
+
+
+@pytest.mark.parametrize("reason", ["dispatch-paused", "token-revoked"])
+async def test_an_interrupted_migration_is_repeated_after_a_hold(shop, hosts, fleet, reason):
+    await fleet.begin(["h1"])
+    await shop.ask("POST", f"{fleet.path}/pause")
+    await fleet.work(after_s=5)
+    await hosts.sign("h1", KEPT, reason="link-lost", message="the connection was silent")
+    for node_id in ("h1", "h2", "h3"):
+        await hosts.sign(node_id)
+    assert await shop.database.query(
+        "UPDATE workflows SET state = 'cancelled', reason = $1 WHERE type = 'move' AND state = 'failed' RETURNING 1",
+        reason,
+    )
+    await fleet.resume()
+    assert (await fleet.state(), await fleet.moves()) == ("running", 1)
+
+
+async def test_a_failed_migration_does_not_wait_for_other_hosts(hosts, fleet):
+    await fleet.leave_capacity_on("h2")
+    await fleet.begin(["h1", "h3"], max_concurrency="2")
+    await hosts.sign("h1", KEPT, reason="link-lost", message="the connection was silent")
+    for node_id in ("h1", "h2"):
+        await hosts.sign(node_id)
+    for _ in range(2):
+        await fleet.work(after_s=31)
+    assert (await fleet.node()).startswith("failed not-drained: web stays")
