@@ -116,12 +116,14 @@ async def test_crashes_on_one_target_halt_it_until_a_retry_or_until_that_host_is
 
 @pytest.mark.parametrize("reason", ["dispatch-paused", "token-revoked"])
 async def test_an_interrupted_migration_is_repeated_after_a_hold(shop, hosts, fleet, reason):
+    await fleet.leave_capacity_on("h2")
     await fleet.begin(["h1"])
     await shop.ask("POST", f"{fleet.path}/pause")
     await fleet.work(after_s=5)
     await hosts.sign("h1", KEPT, reason="link-lost", message="the connection was silent")
-    for node_id in ("h1", "h2", "h3"):
+    for node_id in ("h1", "h2", "h1"):
         await hosts.sign(node_id)
+    await fleet.work(after_s=1)
     assert await shop.database.query(
         "UPDATE workflows SET state = 'cancelled', reason = $1 WHERE type = 'move' AND state = 'failed' RETURNING 1",
         reason,
