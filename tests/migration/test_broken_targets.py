@@ -141,3 +141,52 @@ async def test_a_failed_migration_does_not_wait_for_other_hosts(hosts, fleet):
     for _ in range(2):
         await fleet.work(after_s=31)
     assert (await fleet.node()).startswith("failed not-drained: web stays")
+
+
+async def test_a_retry_also_resets_the_failures_of_a_host_that_was_held(hosts, fleet):
+    await fleet.leave_capacity_on("h2")
+    await fleet.begin(["h1", "h3"], max_concurrency="2")
+    for node_id in ("h1", "h3"):
+        await hosts.sign(node_id, KEPT, reason="link-lost", message="the connection was silent")
+        await hosts.sign("h2")
+        await hosts.sign(node_id)
+    for _ in range(3):
+        await fleet.work(after_s=31)
+    assert (await fleet.state(), (await fleet.node("h3")).split()[0]) == ("halted", "running")
+    await fleet.resume(retry_failed=True)
+    assert await fleet.moves() == 2
+
+
+async def test_a_retry_resets_the_count_of_a_target_although_no_host_has_failed(shop, fleet):
+    await fleet.add_host("h4", vms=1)
+    await fleet.leave_capacity_on("h2")
+    await fleet.begin(["h1", "h3", "h4"])
+    await fleet.arrive("h1", "h2", crashes=True)
+    await fleet.end_command()
+    await fleet.arrive("h3", "h2", crashes=True)
+    await shop.ask("POST", f"{fleet.path}/pause")
+    await fleet.end_command()
+    await fleet.resume(retry_failed=True)
+    assert (await fleet.state(), await fleet.moves()) == ("running", 1)
+
+
+async def test_a_host_is_not_blamed_for_vms_that_fail_after_they_have_left_it(shop, hosts, fleet):
+    await fleet.add_host("h4")
+    await fleet.add_host("h5", vms=1)
+    await fleet.leave_capacity_on("h4")
+    await fleet.begin(["h1", "h3", "h4", "h5"], watch_ms=0)
+    await fleet.arrive("h1", "h4", crashes=False)
+    await fleet.end_command()
+    await fleet.arrive("h3", "h4", crashes=False)
+    await fleet.leave_capacity_on("h2")
+    await fleet.end_command()
+    for _ in range(2):
+        await fleet.arrive("h4", "h2", crashes=False)
+    found = await instances.of_host(shop.database, "h2", statuses=())
+    statuses = [status(vm.entry, messages.INSTANCE_STATE_FAILED, made=True, layout=1, reason="crashed") for vm in found]
+    assert len(statuses) == 2
+    await shop.signs("h2", *statuses, at_ms=shop.now_ms, room=linked_room("h2"), knows_assignments=True)
+    await shop.ask("POST", "capacity/disable", {"node_ids": ["h2"]})
+    await fleet.leave_capacity_on("h1")
+    await fleet.end_command()
+    assert (await fleet.state(), await fleet.moves()) == ("running", 1), await fleet.node("h5")

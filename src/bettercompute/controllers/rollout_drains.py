@@ -18,7 +18,7 @@ from bettercompute.services import occupancy
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.storage import brakes
 from bettercompute.services.workflow_types import WORK
-from bettercompute.services.workflow_types.drain import Turn
+from bettercompute.services.workflow_types.drain import Turn, describe_failures_on_target
 from bettercompute.store import rollout_watch, rollouts
 from bettercompute.store.database import Transaction
 from bettercompute.store.rollouts import StoredRollout
@@ -42,6 +42,7 @@ async def take_steps(
     why_over_limit = await _why_over_limit(transaction, rollout, health, running=len(turns))
     needed_for_failover = await brakes.hosts_needed_for_failover(transaction) if turns else {}
     has_changed = False
+    failed_on_target: str | None = None
     # Hosts that are still draining come last, because a failure of a host that is further along holds them back.
     for turn in sorted(turns, key=lambda turn: turn.phase is Phase.DRAINING):
         if turn.phase is Phase.COMMAND:
@@ -49,12 +50,17 @@ async def take_steps(
             status = clocks.excusing(WORK[rollout.type].snapshot(rollout, turn.node))
             has_changed |= await turn.after_command(transaction, next_step(WorkflowType.DRAIN, status))
             continue
+        held = await _why_held(transaction, rollout, clocks) or why_over_limit
+        # This reads a day's migrations, so all turns share the result. The returning hosts are enabled by now.
+        if failed_on_target is None and turn.phase is Phase.DRAINING and not held:
+            failed_on_target = await describe_failures_on_target(transaction, rollout)
         has_changed |= await turn.take_step(
             transaction,
-            held=await _why_held(transaction, rollout, clocks) or why_over_limit,
+            held=held,
             others=[other for other in turns if other is not turn],
             paused_until_ms=clocks.paused_until_ms,
             failover_waits=turn.node.subject in needed_for_failover,
+            failed_on_target=failed_on_target or "",
         )
         # The first command creates the rollout's batch of commands and sets `begun` in the database. Our copy of the
         # row may be stale now, so leave the other nodes to the next step.

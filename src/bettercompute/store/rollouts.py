@@ -666,7 +666,8 @@ async def forgive(transaction: Transaction, *, rollout_id: str) -> None:
 
 
 async def retry_failed(transaction: Transaction, rollout: StoredRollout) -> int:
-    """Requeue the failed nodes and return their number."""
+    """Requeue the failed nodes and return their number. The failures of the rollout's drains no longer count."""
+    await transaction.execute("rollouts.reset_drain_failures", rollout_id=rollout.rollout_id)
     rows = await transaction.fetch(
         "rollouts.retry_failed", rollout_id=rollout.rollout_id, revision=rollout.revision + 1, reads_report=READS_REPORT
     )

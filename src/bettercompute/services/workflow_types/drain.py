@@ -162,12 +162,14 @@ class Turn:
         others: Sequence[Turn],
         paused_until_ms: int,
         failover_waits: bool = False,
+        failed_on_target: str = "",
     ) -> bool:
         """Take a step in the phase draining or returning.
 
         `held` says why the rollout may not start anything now, or is empty. `others` are the rollout's other running
         nodes. Time before `paused_until_ms`, when dispatch was last paused, does not count as waiting.
         `failover_waits`: a VM waits for capacity to fail over in one of the host's pools.
+        `failed_on_target` is the result of `describe_failures_on_target`.
         """
         held = held or self._why_retry_waits
         facts = await self._facts(transaction, why_held=held, paused_until_ms=paused_until_ms)
@@ -175,6 +177,7 @@ class Turn:
         # `has_company`: the rollout has disabled other hosts too. `others_progress`: one of them is not stuck.
         facts = replace(facts, has_company=bool(others), others_progress=not all(other.is_stuck for other in others))
         facts = replace(facts, is_needed_for_failover=failover_waits and await self._may_release(transaction))
+        facts = replace(facts, failed_on_target=failed_on_target if facts.guests else "")
         check_data = dict(_NO_CHECK_DATA)  # a check from before an outage or a missing requirement proves nothing
         # `facts.phase` differs from `self.phase` only if the node was forgotten (removed from the fleet).
         is_returning = self.phase is Phase.RETURNING and facts.phase is Phase.RETURNING
@@ -291,17 +294,7 @@ class Turn:
             awaits_memory=placement.MEMORY_IN_USE in obstacle,
             migrations_held="" if verdict is None else verdict.message,
             needs_retry=drain is not None and bool(obstacle) and await drains.needs_retry(transaction, node_id, drain),
-            failed_on_target=await self._describe_failures_on_target(transaction) if guests else "",
         )
-
-    async def _describe_failures_on_target(self, transaction: Transaction) -> str:
-        """Describe the VMs that have failed on a broken host which could get more. Empty: there is no such host."""
-        for target in await stored_failing_vms.on_targets(transaction, self.rollout):
-            if failing_vms.is_target_at_fault(target) and any(
-                host.enabled for host in await capacity.hosts(transaction, node_ids=[target.node_id])
-            ):
-                return failing_vms.describe(target.vms)
-        return ""
 
     def _why_newly_unfit(self, host: Host) -> str:
         """Return what the host misses since its turn. It need not meet the requirements that it missed before."""
@@ -399,12 +392,15 @@ class Turn:
     async def _keep_draining(self, transaction: Transaction) -> dict[str, Any]:
         """Begin a drain, unless the host has one. Return the data to store, which identifies the new drain.
 
-        After a hold, the earlier drain continues with its failures. Only a retry forgets `drain_since_ms`.
+        After a hold, the earlier drain continues with its failures, unless the rollout was retried since it began.
         """
         node_id = self.node.subject
         if await stored_drains.get(transaction, node_id) is not None:
             return {}
-        drain = await self._begin_drain(transaction, since_ms=self.node.data.get("drain_since_ms"))
+        since_ms = self.node.data.get("drain_since_ms")
+        if since_ms is not None and since_ms <= self.node.data.get("retried_ms", 0):
+            since_ms = None
+        drain = await self._begin_drain(transaction, since_ms=since_ms)
         if isinstance(await drains.ask(transaction, node_id, drain), Cancel):
             # The host may have joined again, which would end the earlier drain each time.
             drain = await self._begin_drain(transaction, since_ms=None)
@@ -481,6 +477,16 @@ class Turn:
         if step.cancel and node.command_id is not None:
             await cancel_commands(context, transaction, [node.command_id], asked_by=ACTOR, why=step.message)
         return True
+
+
+async def describe_failures_on_target(transaction: Transaction, rollout: StoredRollout) -> str:
+    """Describe the VMs that have failed on a broken host which could get more. Empty: there is no such host."""
+    for target in await stored_failing_vms.on_targets(transaction, rollout):
+        if failing_vms.is_target_at_fault(target) and any(
+            host.enabled for host in await capacity.hosts(transaction, node_ids=[target.node_id])
+        ):
+            return failing_vms.describe(target.vms)
+    return ""
 
 
 async def _hosts_in_service_beside(transaction: Transaction, node_id: str) -> list[str]:

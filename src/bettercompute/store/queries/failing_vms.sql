@@ -117,7 +117,7 @@ SELECT w.workflow_id, w.subject, w.node_id, to_ms(w.ended_at) AS ended_at_ms, to
  ORDER BY w.node_id, i.instance_id;
 
 -- name: failing_vms.drained_by_rollout
--- other: read at each step of a turn that has VMs to migrate
+-- other: read once in each step of a rollout that is draining hosts
 SELECT array_agg(subject) FILTER (WHERE data ? 'drain_since_ms') AS node_ids,
        max((data ->> 'retried_ms')::bigint) AS retried_ms
   FROM workflows WHERE rollout_id = :rollout_id;
@@ -142,4 +142,6 @@ SELECT DISTINCT m.node_id, m.arrived, i.instance_id, i.owner,
      FROM outages o WHERE o.instance_id = m.instance_id AND o.cause = 'crashed') crashed
  WHERE crashed.earlier IS NOT TRUE
    AND (crashed.on_arrival
-        OR i.state = 'failed' AND i.ran_in_boot IS NOT NULL AND i.state_since BETWEEN m.started_at AND m.watched_until);
+        OR i.state = 'failed' AND i.ran_in_boot IS NOT NULL AND i.state_since BETWEEN m.started_at AND m.watched_until
+           -- A VM that has migrated again has failed on a later host.
+           AND (SELECT a.node_id FROM allocations a WHERE a.allocation_id = i.allocation_id) = m.node_id);

@@ -283,8 +283,7 @@ UPDATE workflows w
 -- other: an operator resumes the rollout; nodes that were given up as offline are retried too, but not those whose
 -- change was made and then did harm. A drained host may still be disabled, so it does not wait for those untried.
 -- That resets its `tries`, so the canaries remember that their soak is over. `first_change_ms` is the start of the
--- first attempt that may have changed the node: the watch after the retry looks for harm from then on.
--- Failed migrations and arrivals count again from `retried_ms`
+-- first attempt that may have changed the node: the watch after the retry looks for harm from then on
 WITH soaked AS (
   UPDATE workflows SET data = data || '{"soaked": true}'
    WHERE rollout_id = :rollout_id AND type = 'drain' AND state = 'succeeded' AND canary
@@ -294,12 +293,16 @@ UPDATE workflows
        revision = :revision, tries = CASE WHEN type = 'drain' THEN 0 ELSE tries END,
        data = CASE WHEN agent_id IS NULL AND (command_id IS NOT NULL OR tries > 0 AND type = ANY (:reads_report::text[]))
                         AND reason NOT IN ('away', 'not-taken', 'expired') AND NOT starts_with(reason, 'rejected-')
-                   THEN jsonb_build_object('first_change_ms', to_ms(started_at)) ELSE '{}' END
-              || (data - 'resumed_from' - 'drain_since_ms')
-              || CASE WHEN type = 'drain' THEN jsonb_build_object('retried_ms', to_ms(compute_now())) ELSE '{}' END
+                   THEN jsonb_build_object('first_change_ms', to_ms(started_at)) ELSE '{}' END || (data - 'resumed_from')
  WHERE rollout_id = :rollout_id AND state = 'failed' AND reason NOT IN ('cancelled', 'lost', 'unstable', 'unhealthy')
    AND superseded_by = '' AND NOT data @> '{"excluded": true}'
 RETURNING workflow_id;
+
+-- name: rollouts.reset_drain_failures
+-- other: an operator retries the rollout; failed migrations and arrivals count again from `retried_ms`. That includes
+-- hosts that have not failed, because the halt may have held them just before they would
+UPDATE workflows SET data = data || jsonb_build_object('retried_ms', to_ms(compute_now()))
+ WHERE rollout_id = :rollout_id AND data ? 'drain_since_ms';
 
 -- name: rollouts.set_state
 -- other: under the rollout's lock; only operators set `changed_by`, the controller does not
