@@ -185,7 +185,11 @@ async def watched_progress(
     lost: dict[str, EndedNode] = {}  # by node id
     offline_ids = []
     doubted_ids = set(health.in_doubt.values())
-    for node in await rollout_watch.offline(transaction, rollout):
+    offline = await rollout_watch.offline(transaction, rollout)
+    await rollout_watch.remember_cut_off(
+        transaction, [node.workflow_id for node in offline if _is_cut_off(node, rollout)]
+    )
+    for node in offline:
         is_host_beside = node.node_id != node.subject
         # `excused`: the outage has another cause, such as all gateways being down, or a reboot by another command.
         if not node.excused and rollout.now_ms >= node.since_ms + return_ms:
@@ -230,6 +234,12 @@ async def watched_progress(
         resting=resting + len(awaited),
         pause_ends_ms=first_end_ms,
     )
+
+
+def _is_cut_off(node: rollout_watch.OfflineNode, rollout: StoredRollout) -> bool:
+    """Return whether a node of a rollout with a soak has been offline for longer than a change of gateway takes."""
+    is_unexplained = not node.excused and node.node_id == node.subject
+    return rollout.soak_ms > 0 and is_unexplained and rollout.now_ms - node.since_ms > soak.GATEWAY_CHANGE_MS
 
 
 def _is_soaking(rollout: StoredRollout, progress: RolloutProgress, *, changed_for_ms: int) -> bool:

@@ -18,6 +18,8 @@ SETTLE_MS: Final = 30_000
 """New faults are ignored for this long after the change: drivers and spec sections need a moment after a restart."""
 # A retry may fix the faults of an earlier attempt, but a host checks some of its conditions only once a minute.
 _RETRY_SETTLE_MS: Final = 3 * 60_000
+GATEWAY_CHANGE_MS: Final = 90_000
+"""A node that only changes its gateway is back within this time."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,6 +37,8 @@ class CanaryMemory:
     seen_at_ms: int = 0
     """When this session was first seen."""
     interruptions: int = 0
+    was_cut_off: bool = False
+    """Since this session, it has been offline for longer than a change of gateway explains."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,6 +89,7 @@ def judge(memory: CanaryMemory, canary: CanarySnapshot, *, soak_ms: int) -> Cana
         route=canary.route,
         seen_at_ms=canary.now_ms,
         interruptions=memory.interruptions + bool(interruption),
+        was_cut_off=False,
     )
 
 
@@ -107,4 +112,4 @@ def _interruption(memory: CanaryMemory, canary: CanarySnapshot) -> str:
         return "the node rebooted"
     if canary.daemon_started:
         return "bcd restarted"
-    return "the node lost its session" if canary.route == memory.route else ""
+    return "the node lost its session" if memory.was_cut_off or canary.route == memory.route else ""

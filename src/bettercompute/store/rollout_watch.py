@@ -296,6 +296,12 @@ async def remember(transaction: Transaction, memories: Mapping[str, CanaryMemory
         await transaction.execute("rollout_watch.remember", workflow_ids=list(memories), soaks=soaks)
 
 
+async def remember_cut_off(transaction: Transaction, workflow_ids: Sequence[str]) -> None:
+    """Store that the canaries among these nodes were offline for long, so that no new gateway excuses it."""
+    if workflow_ids:
+        await transaction.execute("rollout_watch.remember_cut_off", workflow_ids=list(workflow_ids))
+
+
 def _memory(row: Row) -> CanaryMemory:
     stored = json_columns.decode(row["soak"])
     return CanaryMemory(**{field.name: stored[field.name] for field in fields(CanaryMemory) if field.name in stored})

@@ -198,6 +198,11 @@ SELECT n.node_id,
                     FROM instances i WHERE i.allocation_id = a.allocation_id)) AS faults
   FROM unnest(:node_ids::text[]) AS n (node_id);
 
+-- name: rollout_watch.remember_cut_off
+-- other: under the rollout's lock; writes once for each absence of a canary
+UPDATE workflows SET soak = soak || '{"was_cut_off": true}'
+ WHERE workflow_id = ANY (:workflow_ids::text[]) AND canary AND NOT soak @> '{"was_cut_off": true}';
+
 -- name: rollout_watch.remember
 -- other: under the rollout's lock; a further interruption begins the soak again
 UPDATE workflows w

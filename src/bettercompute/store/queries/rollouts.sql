@@ -101,7 +101,8 @@ WITH relevant AS (
   SELECT part.*,
          part.state IN ('failed', 'cancelled') AND (
            part.tries = 0 AND part.reason NOT IN ('unhealthy', 'unstable')
-           OR part.reason IN ('away', 'not-taken') OR starts_with(part.reason, 'rejected-')
+           OR part.reason IN ('away', 'not-taken', 'expired') OR starts_with(part.reason, 'rejected-')
+           OR part.reason IN ('inhibited', 'reboot-not-allowed', 'reboot-failed')
            OR part.type = 'drain' AND part.data @> '{"phase": "draining"}') AS untried
     FROM unnest(ARRAY['waiting', 'running', 'succeeded', 'failed', 'skipped', 'cancelled']) AS s (state)
    CROSS JOIN unnest(ARRAY[true, false]) AS c (canary)
