@@ -10,6 +10,8 @@ from bettercompute.store import instance_workflows
 class Patching:
     def __init__(self, shop, hosts):
         self.shop, self.hosts = shop, hosts
+        self.silent = []
+        """The nodes that count as connected, but send no heartbeats."""
 
     async def begin(self, nodes=("h1", "h2"), *, who="admin", **fields):
         body = {"kind": "node.reboot", "nodes": list(nodes), "drain": True, **fields}
@@ -19,6 +21,11 @@ class Patching:
     async def work(self, *, after_s=0):
         if after_s:
             await self.shop.turn_to(self.shop.now_ms + 1000 * after_s)
+            await self.shop.database.query(
+                "UPDATE node_sessions s SET last_seen = compute_now() FROM nodes n WHERE n.node_id = s.node_id"
+                " AND n.state = 'connected' AND s.last_seen IS NOT NULL AND n.node_id <> ALL ($1)",
+                self.silent,
+            )
         for _ in range(2):
             controller = RolloutController(self.shop.context)
             while await controller.reconcile():

@@ -123,3 +123,30 @@ async def test_the_host_counts_unless_neither_may_reboot(shop, patching, node_id
     body = {"kind": "inventory.refresh", "nodes": ["s1"]}
     answer = await shop.ask("POST", "commands/preview", body, with_occupancy=True)
     assert ("s1" in answer["occupancy"]) == counts
+
+
+@pytest.mark.parametrize("at_once", ["1", "100%"])
+async def test_a_reboot_of_all_nodes_without_a_drain_takes_the_vms_down_once(patching, at_once):
+    await patching.begin(["h1", "s1"], drain=False, max_concurrency=at_once)
+    assert await patching.sent() == ["h1"]
+    await patching.end_command()
+    assert (await patching.sent(), await patching.state()) == ([], "succeeded")
+    assert (await patching.node("s1")).startswith("skipped in-use")
+
+
+async def test_it_reboots_its_machine_without_a_drain_if_the_host_has_no_turn(patching):
+    await patching.begin(["h2", "s1"], drain=False, max_concurrency="100%")
+    assert sorted(await patching.sent()) == ["h2", "s1"]
+
+
+async def test_a_crash_that_takes_agents_down_with_their_host_is_no_outage_of_the_site(shop, patching):
+    await add_node(shop.database, "s2", role="site", claimed=())
+    await set_boot_id(shop, "one", "s2")
+    await patching.start_gateway()
+    await patching.stop_web()
+    await patching.begin(canary="1", soak_ms=3_600_000)
+    await patching.end_command()
+    for node_id in ("h1", "s1", "s2"):
+        await patching.set_state(node_id, "disconnected")
+    await patching.work(after_s=601)
+    assert ((await patching.node()).startswith("failed lost"), await patching.enabled()) == (True, ["h2"])

@@ -72,6 +72,7 @@ async def test_a_crash_counts_although_the_node_was_slow_to_return_to_a_paused_r
     await shop.ask("POST", f"{patching.path}/pause")
     await patching.end_command()
     await shop.database.query("UPDATE node_sessions SET last_seen = compute_now() - interval '20 seconds'")
+    patching.silent = ["h1"]
     await patching.work(after_s=540)
     await shop.database.query("UPDATE node_sessions SET boot_id = 'crashed' WHERE node_id = 'h1'")
     await shop.ask("POST", f"{patching.path}/resume", {})

@@ -51,13 +51,72 @@ async def test_a_long_absence_counts_once(patching):
     assert sorted(await patching.sent()) == ["h2", "h3"]
 
 
-@pytest.mark.parametrize("reason", ["inhibited", "reboot-not-allowed", "reboot-failed"])
-async def test_a_canary_that_has_not_rebooted_is_replaced_after_a_resume(patching, reason):
+async def fail_commands(patching, reason):
     await patching.shop.database.query(
-        "UPDATE commands SET state = 6, reason = $1, finished_at = compute_now() WHERE kind = 'node.reboot'", reason
+        "UPDATE commands SET state = 6, reason = $1, finished_at = compute_now() WHERE state = 1", reason
     )
     await patching.work()
+
+
+async def resume(patching):
     assert await patching.state() == "halted"
     await patching.shop.ask("POST", f"{patching.path}/resume", {})
     await patching.work()
-    assert len(await patching.sent()) == 1
+
+
+@pytest.mark.parametrize("reason", ["inhibited", "reboot-not-allowed", "reboot-failed", "interrupted", "no-answer"])
+async def test_a_failed_canary_is_replaced_after_a_resume(patching, reason):
+    await fail_commands(patching, reason)
+    await resume(patching)
+    assert await patching.sent() == ["h2"]
+    await patching.end_command()
+    assert await patching.sent() == []
+    await patching.work(after_s=601)
+    assert await patching.sent() == ["h3"]
+
+
+async def test_a_canary_that_died_after_its_change_is_replaced_after_a_resume(patching):
+    await patching.end_command()
+    await patching.set_state("h1", "disconnected")
+    await patching.work(after_s=601)
+    await resume(patching)
+    assert await patching.sent() == ["h2"]
+
+
+async def test_a_resume_forgives_the_canary_of_a_selector(shop, patching):
+    await shop.ask("POST", f"{patching.path}/cancel", {})
+    await fail_commands(patching, "cancelled")
+    await add_node(shop.database, "h0", labels={"ring": "0"})
+    await shop.database.query("UPDATE node_sessions SET capabilities = '{reboot}' WHERE node_id = 'h0'")
+    await patching.begin(["h0", "h2", "h3"], drain=False, canary="ring=0", max_concurrency="100%")
+    await fail_commands(patching, "interrupted")
+    await resume(patching)
+    assert sorted(await patching.sent()) == ["h2", "h3"]
+
+
+async def restart_control_plane(patching, *, after_s):
+    """The canary's session has ended, but after an outage the control plane stores that only minutes later."""
+    await patching.end_command()
+    await patching.shop.database.query("UPDATE node_sessions SET last_seen = compute_now()")
+    patching.silent = ["h1"]
+    await patching.shop.turn_to(patching.shop.now_ms + 1000 * after_s)
+    await patching.start_gateway(minutes_ago=0)
+
+
+async def test_a_canary_that_died_in_an_outage_of_the_control_plane_does_not_pass(patching):
+    await restart_control_plane(patching, after_s=3_600)
+    await patching.work(after_s=300)
+    assert (await patching.state(), await patching.sent()) == ("running", [])
+    await patching.set_state("h1", "disconnected")
+    await patching.work(after_s=301)
+    assert (await patching.state(), await patching.sent()) == ("halted", [])
+
+
+@pytest.mark.parametrize("state", ["connected", "disconnected"])
+async def test_a_healthy_canary_has_time_to_reconnect_after_such_an_outage(patching, state):
+    await restart_control_plane(patching, after_s=3_600)
+    await patching.set_state("h1", state)
+    await patching.work(after_s=5)
+    assert (await patching.state(), await patching.sent()) == ("running", [])
+    await change_gateway(patching, "other", offline_s=5)
+    assert sorted(await patching.sent()) == ["h2", "h3"]

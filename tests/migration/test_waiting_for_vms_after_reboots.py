@@ -253,7 +253,7 @@ async def test_a_reboot_long_after_the_watch_does_not_reopen_it_for_vms_that_wer
 
 
 @pytest.mark.parametrize(
-    ("states", "expected"), [({}, ("running", ["h1"])), ({"web": FAILED, "db": FAILED}, ("halted", []))]
+    ("states", "expected"), [({}, ("running", ["h2"])), ({"web": FAILED, "db": FAILED}, ("halted", []))]
 )
 async def test_an_agents_reboot_waits_for_the_vms_of_the_host_on_its_machine(shop, patching, states, expected):
     await add_node(shop.database, "agent", role="storage", claimed=())
@@ -261,7 +261,7 @@ async def test_an_agents_reboot_waits_for_the_vms_of_the_host_on_its_machine(sho
         "UPDATE node_sessions SET capabilities = capabilities || '{reboot}',"
         " boot_id = CASE WHEN node_id IN ('agent', 'h1') THEN 'first' ELSE node_id END"
     )
-    await reboot_h1(patching, ["agent", "h1", "h2"])
+    await reboot_h1(patching, ["agent", "h2"])
     assert await outcome(patching) == ("running", [])
     await report(shop, reason="start-failed" if states else "", **states)
     assert await outcome(patching, after_s=31) == expected

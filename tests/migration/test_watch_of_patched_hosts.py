@@ -187,7 +187,11 @@ async def test_an_outage_of_the_control_plane_gives_a_draining_host_time_to_reco
     assert (await patching.node()).startswith("failed away")
 
 
-@pytest.mark.parametrize("go_down", [disconnect, lambda *node: reboot(*node, "second")], ids=["offline", "power cut"])
+@pytest.mark.parametrize(
+    "go_down",
+    [disconnect, lambda shop, node_id: reboot(shop, node_id, f"second of {node_id}")],
+    ids=["offline", "power cut"],
+)
 @pytest.mark.parametrize(
     ("others", "earlier_s", "enabled"),
     [(["h2", "old"], 0, ["h1", "h2"]), (["old"], 0, ["h2"]), (["h2", "old"], 600, ["h2"])],
@@ -203,3 +207,15 @@ async def test_an_outage_of_the_site_halts_it_and_disables_no_host(shop, patchin
     await go_down(shop, "h1")
     await patching.work(after_s=660)
     assert (await patching.state(), await patching.enabled()) == ("halted", enabled)
+
+
+@pytest.mark.parametrize("drain", [False, True])
+@pytest.mark.parametrize(("reason", "sent_at_once"), [("timeout", []), ("inhibited", ["h2"])])
+async def test_a_reboot_that_has_timed_out_keeps_its_slot(shop, patching, drain, reason, sent_at_once):
+    await patching.stop_web()
+    await patching.begin(drain=drain, max_concurrency="1", max_failures="1")
+    await shop.database.query("UPDATE commands SET reason = $1 WHERE kind = 'node.reboot'", reason)
+    await patching.end_command(6)
+    assert await patching.sent() == sent_at_once
+    await patching.work(after_s=301)
+    assert await patching.sent() == ["h2"]

@@ -19,9 +19,9 @@ from dataclasses import dataclass, replace
 from typing import TypeAlias
 
 from bettercompute.rollouts import draining, failing_vms, resource_losses, soak
-from bettercompute.rollouts.pace import RolloutProgress, RolloutState, return_within_ms
+from bettercompute.rollouts.pace import CANARY_RETURN_MS, RolloutProgress, RolloutState, return_within_ms
 from bettercompute.rollouts.soak import CanaryMemory
-from bettercompute.rollouts.workflows import EndWorkflow, WorkflowState, WorkflowType
+from bettercompute.rollouts.workflows import ON_MACHINES, EndWorkflow, WorkflowState, WorkflowType
 from bettercompute.store import capacity, rollout_watch, rollouts
 from bettercompute.store import failing_vms as stored_failing_vms
 from bettercompute.store import resource_losses as stored_losses
@@ -228,12 +228,25 @@ async def watched_progress(
     first_end_ms = min(filter(None, [pause_ends_ms, *awaited.values()]), default=None)
     return replace(
         progress,
+        canaries_unknown=await _are_canaries_unknown(transaction, rollout, progress),
         offline=len(offline_ids),
         recovering=len(recovering_ids),
         pool_fault="" if rollout.ignores_ceph else min(health.pool_faults.values(), default=""),
         resting=resting + len(awaited),
         pause_ends_ms=first_end_ms,
     )
+
+
+async def _are_canaries_unknown(transaction: Transaction, rollout: StoredRollout, progress: RolloutProgress) -> bool:
+    """Return whether an outage of the control plane still hides what has become of a changed canary.
+
+    For some minutes after it, a dead node counts as connected, and a healthy one may not have reconnected yet.
+    """
+    if progress.past_canaries or not progress.canaries_good or rollout.type in ON_MACHINES:
+        return False
+    if progress.canaries_lost:
+        return not await rollout_watch.has_steady_gateway(transaction, since_ms=rollout.now_ms - CANARY_RETURN_MS)
+    return await rollout_watch.has_silent_canary(transaction, rollout_id=rollout.rollout_id)
 
 
 def _is_cut_off(node: rollout_watch.OfflineNode, rollout: StoredRollout) -> bool:

@@ -33,6 +33,7 @@ _FIRST_CHECK_MS: Final = 5 * 60_000
 _RECONNECT_MS: Final = 60_000
 # Long enough for `shutdown -r +1` to take a node offline, and for the control plane to notice.
 _UNSEEN_REBOOT_MS: Final = 4 * 60_000
+HOST_HAS_TURN: Final = "it shares its machine with a host that has its own turn in this rollout"
 
 
 class Phase(StrEnum):
@@ -191,6 +192,8 @@ def back_from_reboot_ms(*, due_ms: int) -> int:
 
 def may_reboot_after_failure(kind: str, *, watch_ms: int, reason: str) -> bool:
     """Return whether a command that has failed for this reason may have scheduled a reboot before it ended."""
+    if kind == "node.reboot":  # the request was made, and the shutdown may only be slow
+        return watch_ms > 0 and reason == "timeout"
     never_began = reason in {"not-taken", "expired"} or reason.startswith("rejected-")
     return reboot_wait_ms(kind, watch_ms=watch_ms) > 0 and not never_began
 
@@ -224,8 +227,7 @@ def _runs_program(kind: str) -> bool:
 def _leave_to_host(facts: Facts) -> EndWorkflow:
     """End the turn of a node on a host's machine. Name no host, because restricted tokens can read the message."""
     if facts.host_has_turn:
-        message = "it shares its machine with a host that has its own turn in this rollout"
-        return EndWorkflow(WorkflowState.SKIPPED, "in-use", message, cancel=True)
+        return EndWorkflow(WorkflowState.SKIPPED, "in-use", HOST_HAS_TURN, cancel=True)
     return _failed(
         "in-use",
         "it shares its machine with a host that is occupied or in service: run the command on that host, "

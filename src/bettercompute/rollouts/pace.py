@@ -107,11 +107,13 @@ class RolloutProgress:
     canaries_good: int = 0
     """Canaries that have succeeded, or had the change already."""
     canaries_declined: int = 0
-    """Canaries that ended without trying the change, such as pinned, offline or undrained nodes. They test nothing."""
+    """Canaries that show nothing: pinned, offline or undrained nodes, and failed ones after a resume."""
     canaries_forgiven: int = 0
-    """Canaries that halted the rollout, and without whose success an operator has resumed it."""
+    """Canaries that halted the rollout and cannot be replaced. An operator has resumed it without their success."""
     canaries_lost: int = 0
     """How many of the canaries in `canaries_good` are disconnected now, and still watched."""
+    canaries_unknown: bool = False
+    """Since an outage of the control plane, it is not known yet whether the canaries in `canaries_good` are alive."""
     last_canary_ended_at_ms: int = 0
     past_canaries: bool = False
     """The canary phase is over: nodes other than the canaries have started."""
@@ -147,7 +149,7 @@ class StartNodes:
 
 @dataclass(frozen=True, slots=True)
 class ReplaceCanaries:
-    """No canary has tried the change: other nodes take their place."""
+    """No canary has proved the change: other nodes take their place."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -261,6 +263,8 @@ def _decide_canary_phase(pace: Pace, progress: RolloutProgress, *, free_slots: i
         return None
     if progress.recovering:
         return WaitToStart(WaitsFor.CHANGED_NODES)
+    if progress.canaries_unknown:
+        return WaitToStart(WaitsFor.CANARIES)
     if not progress.canaries_lost:
         # The canaries' pause must end first, even if other slots are free.
         return _wait_for_slot(progress) if progress.resting else None

@@ -17,6 +17,7 @@ from bettercompute.rollouts.draining import may_reboot_after_failure, may_reboot
 from bettercompute.rollouts.pace import WATCH_MS, return_within_ms
 from bettercompute.rollouts.soak import CanaryMemory, CanarySnapshot
 from bettercompute.rollouts.workflows import ANSWER_GRACE_MS, WorkflowState, WorkflowType
+from bettercompute.session import liveness
 from bettercompute.store import json_columns
 from bettercompute.store.database import Queries, Row, Transaction
 from bettercompute.store.occupancy import hosts_beside
@@ -120,7 +121,7 @@ async def offline(queries: Queries, rollout: StoredRollout) -> list[OfflineNode]
 
 
 async def expect_reboots(transaction: Transaction, rollout: StoredRollout, ended: Sequence[EndedNode]) -> None:
-    """Record that the failed scripts among these results may reboot their nodes within the rollout's watch time."""
+    """Record that the failed commands among these results may reboot their nodes within the rollout's watch time."""
     workflow_ids = [
         node.workflow_id
         for node in ended
@@ -181,9 +182,9 @@ async def finished_waits(queries: Queries, rollout: StoredRollout, *, are_slots_
 
 
 async def awaiting_reboot(queries: Queries, rollout: StoredRollout, *, except_ids: Sequence[str]) -> dict[str, int]:
-    """Return by workflow id until when a node keeps its slot, because its failed script may reboot it."""
+    """Return by workflow id until when a node keeps its slot, because its failed command may reboot it."""
     drains = rollout.type == WorkflowType.DRAIN
-    if not drains and rollout.reboots_since_ms is None:
+    if not drains and rollout.kind != "node.reboot" and rollout.reboots_since_ms is None:
         return {}
     rows = await queries.fetch(
         "rollout_watch.may_reboot",
@@ -281,6 +282,17 @@ async def canaries(
         if len(rows) < _CANARIES_PAGE_ROWS:
             return found
         after = rows[-1]["subject"]
+
+
+async def has_silent_canary(queries: Queries, *, rollout_id: str) -> bool:
+    """Return whether a changed canary counts as connected, although its last heartbeat is stale."""
+    row = await queries.fetch_one(
+        "rollout_watch.silent_canary",
+        rollout_id=rollout_id,
+        missed_max=liveness.MISSED_MAX,
+        slack_ms=liveness.stale_after_ms(0),
+    )
+    return row is not None
 
 
 async def count_faults(queries: Queries, node_ids: Sequence[str]) -> dict[str, int]:

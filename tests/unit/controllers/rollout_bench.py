@@ -39,6 +39,13 @@ async def leave(database, *node_ids):
     await database.query("UPDATE nodes SET state = 'disconnected' WHERE node_id = ANY ($1)", list(node_ids))
 
 
+async def add_steady_gateway(context):
+    await context.database.query(
+        "INSERT INTO leases (name, token, expires_at, advertise_url, internal_url, version, stream_limit, started_at) "
+        "VALUES ('g', 't', compute_now() + interval '1 hour', '', '', '', 1, compute_now() - interval '1 hour')"
+    )
+
+
 async def begin(context, **changes):
     fields = {"kind": "inventory.refresh", "targets": Targets(node_ids=FLEET), "asked_by": "anna"}
     return await services.begin(context, RolloutRequest(**{**fields, **changes}))

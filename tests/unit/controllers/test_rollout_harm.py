@@ -19,6 +19,7 @@ from tests.unit.controllers.rollout_bench import (
     FAILED,
     FLEET,
     SUCCEEDED,
+    add_steady_gateway,
     answer,
     asked,
     begin,
@@ -162,10 +163,7 @@ async def test_a_lost_node_keeps_its_place_and_fails_once_it_had_a_gateway_to_re
     await step(context)
     await answer(context, SUCCEEDED, "n2")
     await lose(context, "n2", minutes_ago=11)
-    await context.database.query(
-        "INSERT INTO leases (name, token, expires_at, advertise_url, internal_url, version, stream_limit, started_at) "
-        "VALUES ('g', 't', compute_now() + interval '1 hour', '', '', '', 1, compute_now() - interval '1 hour')"
-    )
+    await add_steady_gateway(context)
     await step(context)
     assert ((await states(context, rollout_id))["n2"], (await read(context, rollout_id)).state) == ("lost", "halted")
     await connect(context.database, "n2")
@@ -294,13 +292,13 @@ async def test_the_others_start_without_a_good_canary_only_if_an_operator_overru
     assert await asked(context) == FLEET[1:]
 
 
-async def test_resuming_after_the_only_canary_has_failed_continues_with_the_others(context):
+async def test_resuming_after_the_only_canary_has_failed_takes_another_canary(context):
     rollout_id = await begin(context, canary="1", soak_ms=3_600_000, max_concurrency="5")
     await step(context)
     await answer(context, FAILED, "n1")
     await step(context)
     await resume(context, rollout_id)
-    assert await asked(context) == FLEET[1:]
+    assert await asked(context) == ["n2"]
 
 
 async def test_a_retry_leaves_out_a_failed_node_that_was_excluded(context):
@@ -360,7 +358,7 @@ async def test_resuming_from_a_halt_does_not_forgive_harm_that_came_after_it(con
     await resume(context, rollout_id)
     assert ((await read(context, rollout_id)).reason, await asked(context)) == ("canary-failed", [])
     await resume(context, rollout_id)
-    assert await asked(context) == FLEET[2:]
+    assert await asked(context) == ["n3", "n4"], "two new canaries"
 
 
 async def test_a_canary_that_had_the_change_already_is_judged_too(context, release):

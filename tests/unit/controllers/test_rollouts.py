@@ -24,6 +24,7 @@ from tests.unit.controllers.rollout_bench import (
     FLEET,
     RUNNING,
     SUCCEEDED,
+    add_steady_gateway,
     answer,
     asked,
     begin,
@@ -400,6 +401,7 @@ async def test_forgetting_a_node_cancels_its_turn_also_while_paused(context):
 
 
 async def test_a_person_goes_on_without_a_lost_canary(context):
+    await add_steady_gateway(context)
     rollout_id = await begin(context, canary="1")
     await step(context)
     await answer(context, SUCCEEDED, "n1")

@@ -12,6 +12,7 @@ from typing import Any
 from bettercompute.delivery.pending_reasons import WaitingFor, describe_missing_capability
 from bettercompute.protocol.kinds import KINDS
 from bettercompute.protocol.versions import RELEASE_KINDS, UPGRADE_KIND
+from bettercompute.rollouts.draining import HOST_HAS_TURN
 from bettercompute.rollouts.workflows import (
     SENT_WITHIN_MS,
     WorkflowState,
@@ -30,9 +31,10 @@ from bettercompute.services.machines.requests import IN_USE
 from bettercompute.services.secrets.rules import check_references
 from bettercompute.services.superseding import supersede_upgrades
 from bettercompute.services.workflow_types.work import ACTOR, Plan, RolloutRequest, Work, cancel_commands
-from bettercompute.store import approvers, rollouts, superseding
+from bettercompute.store import approvers, drains, rollouts, superseding
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.database import Transaction
+from bettercompute.store.occupancy import hosts_beside
 from bettercompute.store.rollouts import (
     EndedNode,
     ReadyNode,
@@ -95,6 +97,8 @@ class CommandWork(Work):
         """Queue the commands, or release those that approvers have signed."""
         if rollout.skip_occupied and await _skip_occupied(context, transaction, rollout, nodes):
             return []  # the next step starts other nodes instead of the skipped ones
+        if rollout.kind == "node.reboot" and await _skip_nodes_beside_hosts(context, transaction, rollout, nodes):
+            return []
         if await fail_incapable(context, transaction, rollout, nodes):
             return []  # the next step decides whether these failures halt the rollout
         return await send(context, transaction, rollout, nodes)
@@ -123,15 +127,42 @@ async def _skip_occupied(
 ) -> bool:
     """Skip the nodes that have got a customer since the rollout began. Return whether there were any."""
     usage = await _describe_occupied(transaction, [node.subject for node in nodes])
-    occupied = [node for node in nodes if node.subject in usage]
+    return await _skip_as_in_use(context, transaction, rollout, nodes, messages=usage)
+
+
+async def _skip_nodes_beside_hosts(
+    context: ServiceContext, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
+) -> bool:
+    """Leave a machine's reboot to its host's turn, so that the VMs go down once. Return whether any was left."""
+    beside = await hosts_beside(transaction, [node.subject for node in nodes])
+    messages = {
+        node_id: HOST_HAS_TURN
+        for node_id, host_ids in beside.items()
+        if await drains.has_turn(transaction, host_ids, rollout_id=rollout.rollout_id)
+    }
+    return await _skip_as_in_use(context, transaction, rollout, nodes, messages=messages)
+
+
+async def _skip_as_in_use(
+    context: ServiceContext,
+    transaction: Transaction,
+    rollout: StoredRollout,
+    nodes: Sequence[ReadyNode],
+    *,
+    messages: Mapping[str, str],
+) -> bool:
+    """Skip those of `nodes` whose id has a message. Return whether there were any."""
+    in_use = [node for node in nodes if node.subject in messages]
     skipped = [
-        EndedNode(workflow_id=node.workflow_id, state=WorkflowState.SKIPPED, reason=IN_USE, message=usage[node.subject])
-        for node in occupied
+        EndedNode(
+            workflow_id=node.workflow_id, state=WorkflowState.SKIPPED, reason=IN_USE, message=messages[node.subject]
+        )
+        for node in in_use
     ]
     await rollouts.end_workflows(transaction, rollout, skipped)
-    held_command_ids = [node.command_id for node in occupied if node.command_id is not None]
+    held_command_ids = [node.command_id for node in in_use if node.command_id is not None]
     await cancel_commands(context, transaction, held_command_ids, asked_by=ACTOR, why="its node is in use")
-    return bool(occupied)
+    return bool(in_use)
 
 
 async def fail_incapable(

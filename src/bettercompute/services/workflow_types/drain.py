@@ -125,7 +125,8 @@ class Turn:
     def _why_retry_waits(self) -> str:
         """Why a reboot could interrupt the next attempt. Empty: none is expected."""
         may_reboot = self.rollout.now_ms < self.node.data.get("may_reboot_until_ms", 0)
-        return "its failed script may still reboot it" if may_reboot else ""
+        what = "command" if self.rollout.kind == "node.reboot" else "script"
+        return f"its failed {what} may still reboot it" if may_reboot else ""
 
     async def after_command(self, transaction: Transaction, step: Step) -> bool:
         """Carry out the step that was decided from the state of the node's command."""
@@ -455,8 +456,7 @@ class Turn:
             rollout.kind, watch_ms=rollout.watch_ms, reason=step.reason
         )
         if may_reboot:
-            watch = format_duration(rollout.watch_ms)
-            message += f"; a reboot by the script is awaited for {watch} (--watch), from its due time if it has one"
+            message += _describe_awaited_reboot(rollout)
         if self._is_untouched or step.state is WorkflowState.SUCCEEDED:
             await hosts.enable_after_rollout(
                 context, transaction, node.subject, rollout_id=rollout.rollout_id, asked_by=rollout.leader
@@ -487,6 +487,14 @@ async def describe_failures_on_target(transaction: Transaction, rollout: StoredR
         ):
             return failing_vms.describe(target.vms)
     return ""
+
+
+def _describe_awaited_reboot(rollout: StoredRollout) -> str:
+    """Return the note for a failed command that may yet reboot its node."""
+    watch = format_duration(rollout.watch_ms)
+    if rollout.kind == "node.reboot":
+        return f"; the reboot is still awaited for {watch} (--watch)"
+    return f"; a reboot by the script is awaited for {watch} (--watch), from its due time if it has one"
 
 
 async def _hosts_in_service_beside(transaction: Transaction, node_id: str) -> list[str]:

@@ -59,7 +59,7 @@ UPDATE workflows
  WHERE workflow_id = ANY (:workflow_ids::text[]);
 
 -- name: rollout_watch.may_reboot
--- other: read at each step of a rollout that drains or whose script reboots; the nodes whose failed script may still
+-- other: read at each step of a rollout that drains or reboots; the nodes whose failed command may still
 -- reboot them. With `canary` and `tries`, the index skips the many nodes that have had no turn
 SELECT workflow_id, (data ->> 'may_reboot_until_ms')::bigint AS until_ms FROM workflows
  WHERE rollout_id = :rollout_id AND state IN ('failed', 'waiting', 'skipped')
@@ -105,15 +105,15 @@ UPDATE workflows SET data = data || jsonb_build_object('reopened_ms', to_ms(comp
 
 -- name: rollout_watch.down_together
 -- other: read once, when drained hosts fail. For each: the nodes of its site that the rollout has not changed, and
--- those of them that went down when it did. Both counts stop at `at_most`
+-- those of them that went down when it did. Agents on its own machine prove nothing. Both counts stop at `at_most`
 WITH harmed AS MATERIALIZED (
-  SELECT n.node_id, n.site, coalesce(s.disconnected_at, s.seen_before_boot) AS down_at
+  SELECT n.node_id, n.site, s.boot_id, coalesce(s.disconnected_at, s.seen_before_boot) AS down_at
     FROM nodes n JOIN node_sessions s USING (node_id) WHERE n.node_id = ANY (:node_ids::text[])),
 unchanged AS MATERIALIZED (
   SELECT n.site, s.disconnected_at, s.seen_before_boot
     FROM nodes n JOIN node_sessions s USING (node_id)
     LEFT JOIN workflows w ON w.rollout_id = :rollout_id AND w.subject = n.node_id
-   WHERE n.site IN (SELECT site FROM harmed)
+   WHERE n.site IN (SELECT site FROM harmed) AND NOT EXISTS (SELECT FROM harmed WHERE harmed.boot_id = s.boot_id)
      AND (n.state = 'connected' OR s.disconnected_at >= at_ms(:created_at_ms::bigint))
      AND coalesce(w.data ->> 'phase', 'draining') = 'draining')
 SELECT h.node_id,
@@ -186,6 +186,16 @@ SELECT w.workflow_id, w.subject, w.soak::text AS soak, coalesce(to_ms(w.ended_at
    AND (w.state <> 'skipped' OR w.reason = 'unchanged' AND :state = 'succeeded')
    AND (:workflow_ids::text[] IS NULL OR w.workflow_id = ANY (:workflow_ids::text[])) AND w.subject > :after
  ORDER BY w.subject LIMIT :page_size;
+
+-- name: rollout_watch.silent_canary
+-- other: read at each step until the other nodes start; a changed canary that counts as connected without heartbeats
+SELECT FROM workflows w
+  JOIN nodes n ON n.node_id = w.subject AND n.state = 'connected'
+  JOIN node_sessions s ON s.node_id = w.subject
+ WHERE w.rollout_id = :rollout_id AND w.state IN ('succeeded', 'skipped') AND w.canary AND NOT w.forgiven
+   AND (w.state = 'succeeded' OR w.reason = 'unchanged')
+   AND s.last_seen < compute_now() - ms(:missed_max::bigint * s.heartbeat_interval_ms + :slack_ms::bigint)
+ LIMIT 1;
 
 -- name: rollout_watch.count_faults
 -- other: read once, when canaries are chosen; each node's conditions, and its VMs that are lost or have an outage

@@ -96,7 +96,8 @@ SELECT rollout_id, message FROM rollouts WHERE ended_at IS NULL AND state = 'hal
 -- name: rollouts.progress
 -- other: read at each step under the rollout's lock; reads the canaries, the running and the failed nodes, and only
 -- one node in each other state. The order and the unknown limit make the planner use the index, even for many rows.
--- A canary that never tried the change needs a replacement, unless an operator has resumed from `no-canary`
+-- A canary that has failed, or never tried the change, needs a replacement. A selector's canaries can have none, so a
+-- resume forgives those that have tried, and a resume from `no-canary` forgives all
 WITH relevant AS (
   SELECT part.*,
          part.state IN ('failed', 'cancelled') AND (
@@ -119,11 +120,12 @@ SELECT count(*) FILTER (WHERE w.state = 'waiting') AS waiting,
          AS canaries_failed,
        count(*) FILTER (WHERE w.canary AND (w.state = 'succeeded' OR w.state = 'skipped' AND w.reason = 'unchanged'))
          AS canaries_good,
-       count(*) FILTER (WHERE w.canary AND (w.untried OR w.state = 'skipped' AND w.reason <> 'unchanged'))
+       count(*) FILTER (WHERE w.canary AND (
+         w.untried OR w.state = 'failed' AND w.forgiven OR w.state = 'skipped' AND w.reason <> 'unchanged'))
          AS canaries_declined,
        count(*) FILTER (WHERE w.canary AND w.forgiven AND (
-         w.data ->> 'resumed_from' = 'no-canary' OR w.data ->> 'resumed_from' = 'canary-failed' AND NOT w.untried))
-         AS canaries_forgiven,
+         w.data ->> 'resumed_from' = 'no-canary' OR w.data ->> 'resumed_from' = 'canary-failed' AND NOT w.untried
+         AND (SELECT canaries_named FROM rollouts WHERE rollout_id = :rollout_id))) AS canaries_forgiven,
        count(*) FILTER (WHERE w.canary AND (w.state = 'succeeded' OR w.state = 'skipped' AND w.reason = 'unchanged') AND EXISTS (
          SELECT FROM nodes n WHERE n.node_id = w.subject AND n.state <> 'connected')
          AND NOT w.forgiven AND w.type NOT IN ('inspect', 'check', 'wipe')) AS canaries_lost,
