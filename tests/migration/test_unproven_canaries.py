@@ -58,9 +58,9 @@ async def fail_commands(patching, reason):
     await patching.work()
 
 
-async def resume(patching):
+async def resume(patching, **options):
     assert await patching.state() == "halted"
-    await patching.shop.ask("POST", f"{patching.path}/resume", {})
+    await patching.shop.ask("POST", f"{patching.path}/resume", options)
     await patching.work()
 
 
@@ -83,15 +83,57 @@ async def test_a_canary_that_died_after_its_change_is_replaced_after_a_resume(pa
     assert await patching.sent() == ["h2"]
 
 
-async def test_a_resume_forgives_the_canary_of_a_selector(shop, patching):
+async def begin_again_with_a_selector(shop, patching):
     await shop.ask("POST", f"{patching.path}/cancel", {})
     await fail_commands(patching, "cancelled")
     await add_node(shop.database, "h0", labels={"ring": "0"})
     await shop.database.query("UPDATE node_sessions SET capabilities = '{reboot}' WHERE node_id = 'h0'")
-    await patching.begin(["h0", "h2", "h3"], drain=False, canary="ring=0", max_concurrency="100%")
+    await patching.begin(["h0", "h2", "h3"], drain=False, canary="ring=0", soak_ms=600_000, max_concurrency="100%")
+
+
+async def test_a_resume_goes_on_without_the_failed_canary_of_a_selector(shop, patching):
+    await begin_again_with_a_selector(shop, patching)
     await fail_commands(patching, "interrupted")
     await resume(patching)
     assert sorted(await patching.sent()) == ["h2", "h3"]
+
+
+@pytest.mark.parametrize("how", ["cancelled", "excluded"])
+async def test_a_retry_that_leaves_out_the_canary_of_a_selector_halts_again(shop, patching, how):
+    await begin_again_with_a_selector(shop, patching)
+    await fail_commands(patching, "cancelled" if how == "cancelled" else "interrupted")
+    if how == "excluded":
+        await shop.ask("POST", f"{patching.path}/exclude", {"node_id": "h0"})
+    await resume(patching, retry_failed=True)
+    assert ((await shop.ask("GET", patching.path))["reason"], await patching.sent()) == ("no-canary", [])
+    await resume(patching)
+    assert sorted(await patching.sent()) == ["h2", "h3"]
+
+
+async def test_a_retry_replaces_a_canary_whose_command_was_cancelled(patching):
+    await fail_commands(patching, "cancelled")
+    await resume(patching, retry_failed=True)
+    assert await patching.sent() == ["h2"]
+
+
+@pytest.mark.parametrize("how", ["excluded", "forgotten"])
+async def test_a_canary_that_is_taken_out_during_its_soak_proves_nothing(shop, patching, how):
+    await begin_again_with_a_selector(shop, patching)
+    await patching.end_command()
+    await patching.set_state("h0", "disconnected")
+    if how == "excluded":
+        await shop.ask("POST", f"{patching.path}/exclude", {"node_id": "h0"})
+    else:
+        await shop.ask("DELETE", "nodes/h0")
+    await patching.work(after_s=601)
+    assert ((await shop.ask("GET", patching.path))["reason"], await patching.sent()) == ("no-canary", [])
+
+
+async def test_an_excluded_canary_is_replaced(shop, patching):
+    await patching.end_command()
+    await shop.ask("POST", f"{patching.path}/exclude", {"node_id": "h1"})
+    await patching.work(after_s=601)
+    assert await patching.sent() == ["h2"]
 
 
 async def restart_control_plane(patching, *, after_s):

@@ -105,9 +105,9 @@ class RolloutProgress:
     canaries_running: int = 0
     canaries_failed: int = 0
     canaries_good: int = 0
-    """Canaries that have succeeded, or had the change already."""
+    """Canaries that have succeeded or had the change already, and were neither excluded nor forgotten."""
     canaries_declined: int = 0
-    """Canaries that show nothing: pinned, offline or undrained nodes, and failed ones after a resume."""
+    """Canaries that have ended and prove nothing, such as pinned, offline, failed, excluded or forgotten nodes."""
     canaries_forgiven: int = 0
     """Canaries that halted the rollout and cannot be replaced. An operator has resumed it without their success."""
     canaries_lost: int = 0

@@ -96,15 +96,19 @@ SELECT rollout_id, message FROM rollouts WHERE ended_at IS NULL AND state = 'hal
 -- name: rollouts.progress
 -- other: read at each step under the rollout's lock; reads the canaries, the running and the failed nodes, and only
 -- one node in each other state. The order and the unknown limit make the planner use the index, even for many rows.
--- A canary that has failed, or never tried the change, needs a replacement. A selector's canaries can have none, so a
--- resume forgives those that have tried, and a resume from `no-canary` forgives all
+-- A canary proves the change only while it can be watched. Any other canary that has ended needs a replacement. Those
+-- of a selector can have none, so a resume from `no-canary` does without them, as does one from a failure of the change
 WITH relevant AS (
   SELECT part.*,
-         part.state IN ('failed', 'cancelled') AND (
-           part.tries = 0 AND part.reason NOT IN ('unhealthy', 'unstable')
-           OR part.reason IN ('away', 'not-taken', 'expired') OR starts_with(part.reason, 'rejected-')
-           OR part.reason IN ('inhibited', 'reboot-not-allowed', 'reboot-failed')
-           OR part.type = 'drain' AND part.data @> '{"phase": "draining"}') AS untried
+         part.canary AND (part.state = 'succeeded' OR part.state = 'skipped' AND part.reason = 'unchanged')
+           AND NOT part.data ? 'excluded'
+           AND (part.type IN ('inspect', 'check', 'wipe', 'deploy')
+                OR EXISTS (SELECT FROM nodes n WHERE n.node_id = part.subject)) AS is_good_canary,
+         part.state = 'failed' AND (part.tries > 0 OR part.reason IN ('unhealthy', 'unstable'))
+           AND part.reason NOT IN ('away', 'not-taken', 'expired', 'cancelled')
+           AND part.reason NOT IN ('inhibited', 'reboot-not-allowed', 'reboot-failed')
+           AND NOT starts_with(part.reason, 'rejected-')
+           AND NOT part.data ? 'excluded' AND NOT part.data @> '{"phase": "draining"}' AS has_change_failed
     FROM unnest(ARRAY['waiting', 'running', 'succeeded', 'failed', 'skipped', 'cancelled']) AS s (state)
    CROSS JOIN unnest(ARRAY[true, false]) AS c (canary)
    CROSS JOIN LATERAL (
@@ -118,17 +122,15 @@ SELECT count(*) FILTER (WHERE w.state = 'waiting') AS waiting,
        count(*) FILTER (WHERE w.canary AND w.state = 'running') AS canaries_running,
        count(*) FILTER (WHERE w.canary AND w.state = 'failed' AND NOT w.forgiven AND w.reason <> 'away')
          AS canaries_failed,
-       count(*) FILTER (WHERE w.canary AND (w.state = 'succeeded' OR w.state = 'skipped' AND w.reason = 'unchanged'))
-         AS canaries_good,
-       count(*) FILTER (WHERE w.canary AND (
-         w.untried OR w.state = 'failed' AND w.forgiven OR w.state = 'skipped' AND w.reason <> 'unchanged'))
+       count(*) FILTER (WHERE w.is_good_canary) AS canaries_good,
+       count(*) FILTER (WHERE w.canary AND w.state NOT IN ('waiting', 'running') AND NOT w.is_good_canary)
          AS canaries_declined,
        count(*) FILTER (WHERE w.canary AND w.forgiven AND (
-         w.data ->> 'resumed_from' = 'no-canary' OR w.data ->> 'resumed_from' = 'canary-failed' AND NOT w.untried
-         AND (SELECT canaries_named FROM rollouts WHERE rollout_id = :rollout_id))) AS canaries_forgiven,
-       count(*) FILTER (WHERE w.canary AND (w.state = 'succeeded' OR w.state = 'skipped' AND w.reason = 'unchanged') AND EXISTS (
-         SELECT FROM nodes n WHERE n.node_id = w.subject AND n.state <> 'connected')
-         AND NOT w.forgiven AND w.type NOT IN ('inspect', 'check', 'wipe')) AS canaries_lost,
+         w.data ->> 'resumed_from' = 'no-canary'
+         OR w.data ->> 'resumed_from' = 'canary-failed' AND w.has_change_failed
+            AND (SELECT canaries_named FROM rollouts WHERE rollout_id = :rollout_id))) AS canaries_forgiven,
+       count(*) FILTER (WHERE w.is_good_canary AND NOT w.forgiven AND w.type NOT IN ('inspect', 'check', 'wipe')
+         AND EXISTS (SELECT FROM nodes n WHERE n.node_id = w.subject AND n.state <> 'connected')) AS canaries_lost,
        coalesce(to_ms(max(greatest(w.ended_at, w.soak_restarted_at)) FILTER (WHERE w.canary AND w.reason <> ALL (
          ARRAY['superseded', 'excluded']))), 0) AS last_canary_ended_at_ms,
        coalesce(bool_or(NOT w.canary AND w.tries > 0 OR w.canary AND w.data @> '{"soaked": true}'), false) AS past_canaries
@@ -332,7 +334,7 @@ SELECT workflow_id, state, command_id FROM workflows WHERE rollout_id = :rollout
 
 -- name: rollouts.stop_watching
 -- other: under the rollout's lock
-UPDATE workflows SET forgiven = true WHERE workflow_id = :workflow_id;
+UPDATE workflows SET forgiven = true, data = data || '{"excluded": true}' WHERE workflow_id = :workflow_id;
 
 -- name: rollouts.stop_retrying
 -- other: under the rollout's lock
