@@ -351,6 +351,34 @@ async def test_a_rare_gpu_that_its_driver_renames_is_billed_and_only_at_risk(fle
     assert "at risk: device-missing" in await fleet.events(booking)
 
 
+RARE = "NVIDIA GeForce GTX 970"
+
+
+@pytest.mark.parametrize(
+    ("booked", "model", "has_driver", "billed_gpus"),
+    [
+        (RARE, "NVIDIA L4", True, 0),
+        (RARE, "NVIDIA L4", False, 0),
+        (RARE, "NVIDIA GeForce GTX 960", True, 0),
+        (f"{RARE} Ti", RARE, True, 0),
+        ("GeForce GTX 970", RARE, True, 8),
+        (RARE, "GM204 [GeForce GTX 970 OEM]", False, 8),
+        (RARE, "NVIDIA Graphics Device", True, 8),
+        ("NVIDIA Graphics Device", "NVIDIA L4", True, 8),
+    ],
+)
+async def test_a_rare_gpu_is_not_billed_while_it_is_another_product(fleet, booked, model, has_driver, billed_gpus):
+    await fleet.add("g1")
+    await install(fleet, model=booked)
+    booking = await fleet.becomes(await fleet.book(hours=9), "active")
+    await report_model(fleet, model, has_driver=has_driver)
+    await fleet.later(HOUR_MS)
+    assert await delivered_gpu_hours(fleet, booking) == billed_gpus
+    await report_model(fleet, booked)
+    await fleet.later(HOUR_MS)
+    assert await delivered_gpu_hours(fleet, booking) == billed_gpus + 8
+
+
 async def test_a_whole_node_with_two_models_is_billed_in_full(fleet):
     await fleet.add("g1")
     await report_model(fleet, "NVIDIA L4", count=1)

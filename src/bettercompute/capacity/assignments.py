@@ -359,18 +359,20 @@ def _swapped_gpus(allocation: Allocation, node: Node) -> dict[str, str]:
         return {}
     devices = [device for device in node.devices if device.device_id in allocation.devices]
     # A binding takes all GPUs of its node, which may have been of several models from the start.
-    if allocation.binding and any(device.model == booked for device in devices):
+    if allocation.binding and any(gpus.is_same_product(device.model, booked) for device in devices):
         return {}
     return {
         device.device_id: device.model
         for device in devices
-        if device.model != booked and _is_comparable(device, booked_model=booked)
+        if _is_comparable(device, booked_model=booked) and not gpus.is_same_product(device.model, booked)
     }
 
 
 def _is_comparable(device: messages.HostDevice, *, booked_model: str) -> bool:
-    """Return whether another name proves another model. A rare GPU's name changes with its driver, or without one."""
-    return gpu_models.is_known(booked_model) and (bool(device.uuid) or gpu_models.is_known(device.model))
+    """Return whether both names are a driver's product names. Without its driver, a rare GPU has another name."""
+    if not device.uuid and not gpu_models.is_known(device.model):
+        return False
+    return gpu_models.is_known(booked_model) or all(map(gpu_models.is_product_name, (booked_model, device.model)))
 
 
 def found_again(one: Allocation) -> Allocation:

@@ -212,6 +212,13 @@ def closest_name(model: str, names: Iterable[str]) -> str | None:
     return max(matching_own_name or most_specific, key=lambda name: len(_WORD.findall(name)), default=None)
 
 
+def is_same_product(model: str, other: str) -> bool:
+    """Return whether two models are one. A new driver may change the brand in the name of a rare GPU."""
+    if gpu_models.is_known(model) and gpu_models.is_known(other):
+        return model == other
+    return _designation(model) == _designation(other)
+
+
 def _matches_any(name: str, model_names: Iterable[str]) -> bool:
     """Return whether all words of `name` occur in one of `model_names`."""
     return any(find_most_specific_name(model_name, [name]) for model_name in model_names)

@@ -159,6 +159,12 @@ def is_unidentified(model: str) -> bool:
     return bool(_UNIDENTIFIED.fullmatch(model))
 
 
+def is_product_name(model: str) -> bool:
+    """Return whether a driver has given this name. One that does not know a GPU yet calls it `Graphics Device`."""
+    is_from_pci_ids = "[" in model
+    return bool(model) and not (is_from_pci_ids or is_unidentified(model) or model.endswith("Graphics Device"))
+
+
 def current_name(model: str) -> str:
     """Return the name under which a model is listed now."""
     return _CURRENT.get(model, model)
