@@ -96,6 +96,8 @@ async def test_an_instance_whose_gpu_was_named_by_its_vendor_migrates_only_to_th
     [
         ("H100", [H100]),
         ("H100 SXM5", [H100]),
+        ("H100 SXM", [H100]),
+        ("H100 SXM4", None),
         ("GH100", [H100, "NVIDIA H200"]),
         ("AD102 [GeForce RTX 4090 D]", ["NVIDIA GeForce RTX 4090 D"]),
         ("TITAN Xp", ["GP102 [TITAN Xp]"]),
@@ -172,13 +174,15 @@ async def gpu_amounts_by_day(shop, kind="gpu"):
     ("listed", "first", "change", "hourly_before"),
     [
         (H100, {}, {"H100 SXM5": "3"}, 0),
+        (H100, {"H100": "2"}, {"H100 SXM": "3"}, 2),
+        ("NVIDIA A100-SXM4-80GB", {"A100 SXM": "2"}, {"A100 SXM4": "3"}, 2),
         (H100, {"H100": "2"}, {"H100": None, "H100 SXM5": "3"}, 2),
         (H100, {"H100": "2"}, {"H100 SXM5": "3"}, 2),
         (H100, {"H100 SXM5": "2"}, {"H100 SXM5": None, "HBM3": "3"}, 2),
         (TI, {"*": "1"}, {"RTX 3070 Ti": "3"}, 1),
         (TI, {"3070 Ti": "3"}, {"GeForce RTX 3070": "1"}, 3),
     ],
-    ids=["unpriced", "split", "more exact", "back from an alias", "name of pci.ids", "longer but less exact"],
+    ids=["unpriced", "SXM", "SXM4", "split", "more exact", "from an alias", "name of pci.ids", "longer but less exact"],
 )
 async def test_a_later_price_applies_to_an_existing_instance_from_then_on(shop, listed, first, change, hourly_before):
     await sell(shop, listed, first)
@@ -312,6 +316,7 @@ def test_the_doctor_compares_prices_with_gpus(priced, listed, level, words):
         (H100, "H100 SXM5", {}),
         (H100, "H100 SXM5", {"*": "1", "H100": "2"}),
         (FORMER, "H100 SXM5", {"*": "1"}),
+        (H100, "H100 SXM", {"*": "1", "H100": "2"}),
         ("NVIDIA H200", "H200 SXM", {"*": "1"}),
     ],
 )

@@ -133,6 +133,7 @@ _NAMES: Final[Mapping[str, tuple[str, ...]]] = {
     "10de:31c2": ("NVIDIA GB300", "GB110 [GB300]"),
 }
 _CURRENT: Final = {name: names[0] for names in _NAMES.values() for name in names}
+_SXM_GENERATION: Final = re.compile(r"SXM[0-9]")
 # A daemon of 0.5.0 names only the vendor of a card that pci.ids lacks.
 _UNIDENTIFIED: Final = re.compile(r"(nvidia|amd|intel)( [0-9a-f]{4}:[0-9a-f]{4}( rev [0-9a-f]{2})?)?")
 
@@ -171,10 +172,14 @@ def current_name(model: str) -> str:
 
 
 def names_of(model: str) -> list[str]:
-    """Return all names of a model, this one first. Those of pci.ids come also without their brackets."""
+    """Return all names of a model, this one first.
+
+    Those of pci.ids come also without their brackets, and `SXM5` also as `SXM`, which is what data sheets write.
+    """
     current = current_name(model)
     names = [model, current, *(name for name, its in _CURRENT.items() if its == current)]
-    return list(dict.fromkeys([*names, *map(without_brackets, names)]))
+    plain = list(map(without_brackets, names))
+    return list(dict.fromkeys([*names, *plain, *(_SXM_GENERATION.sub("SXM", name) for name in plain)]))
 
 
 def without_brackets(name: str) -> str:
