@@ -3,6 +3,7 @@
 import pytest
 
 from bettercompute.models.times import rfc3339
+from bettercompute.services.doctor import bookings as doctor_bookings
 from bettercompute.store import capacity
 from tests.instances.gpu_site import CLAIMED, Site
 from tests.instances.shop import DAY_MS, GIB, api_context, context, folder, shop, store  # noqa: F401 - fixtures
@@ -198,3 +199,38 @@ async def test_a_node_can_be_booked_again_before_it_has_confirmed_the_end(shop, 
     booking = await book(one_node, **WHOLE, **LARGE)
     await shop.ask("POST", f"bookings/{booking['booking_id']}/end")
     await book(one_node, **WHOLE, **LARGE)
+
+
+async def warned_of(site):
+    return [node.about for node in (await site.shop.doctor(doctor_bookings.check_blocked_vms)).nodes]
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [(WHOLE, WHOLE), ({}, WHOLE), (LARGE, LARGE), (WHOLE, LARGE)],
+    ids=["both whole", "before a whole one", "large", "whole before a large one"],
+)
+async def test_the_doctor_warns_while_a_later_booking_blocks_a_vm(shop, one_node, first, second):
+    booking = await book(one_node, **first)
+    later = await book(one_node, in_days=2, owner="zeta", **second)
+    order = {"name": "train", "image": "demo", "booking_id": booking["booking_id"], **LARGE}
+    assert "no-room" in await shop.refused("POST", "instances", order)
+    assert await warned_of(one_node) == [booking["booking_id"]]
+    await shop.ask("POST", f"bookings/{later['booking_id']}/end")
+    await one_node.obey()
+    assert not await warned_of(one_node)
+    await create(one_node, booking, **LARGE)
+
+
+async def test_the_doctor_does_not_warn_of_a_booking_that_has_its_vm(one_node):
+    booking = await book(one_node, **LARGE)
+    await book(one_node, in_days=2, owner="zeta", **LARGE)
+    await create(one_node, booking, **MEDIUM)
+    assert not await warned_of(one_node)
+
+
+async def test_the_doctor_warns_when_the_vm_of_an_earlier_booking_takes_the_spare_capacity(one_node):
+    first, second, _ = [await book(one_node, in_days=day, **MEDIUM) for day in (0, 1, 2)]
+    assert not await warned_of(one_node)
+    await create(one_node, first, "earlier", **MEDIUM)
+    assert await warned_of(one_node) == [second["booking_id"]]

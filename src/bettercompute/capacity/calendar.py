@@ -457,10 +457,26 @@ def _excludes_vms(host: Host, others: BookedTotals | None, demand: BookingDemand
     is_too_small = lacks_vcpus or lacks_memory
     blocks_own_vm = demand.binding != KUBERNETES and (others.whole_node or is_too_small)
     blocks_other_vm = others.takes_vms and (demand.binding == WHOLE_NODE or is_too_small)
-    return (blocks_own_vm or blocks_other_vm) and _runs_gpu_vms(host)
+    return (blocks_own_vm or blocks_other_vm) and runs_gpu_vms(host)
 
 
-def _runs_gpu_vms(host: Host) -> bool:
+def blocks_vm(host: Host, own: Hold, others: Iterable[Hold]) -> bool:
+    """Return whether other bookings would keep a booking from getting a VM of its size, even once it has begun.
+
+    A booking of the whole node that sets no limit was promised all that the host's instances leave.
+    """
+    remaining = [hold for hold in others if hold.ends_at_ms > own.starts_at_ms]
+    if any(hold.whole_node for hold in remaining):
+        return True
+    vcpus, memory_bytes = _capacity_for_bookings(host)
+    unlimited = (min(vcpus, host.processors), memory_bytes) if own.whole_node else (1, MEMORY_BYTES_MIN)
+    shortages = _times_short_of_capacity(
+        host, remaining, vcpus=own.vcpus or unlimited[0], memory_bytes=own.memory_bytes or unlimited[1]
+    )
+    return any(shortages)
+
+
+def runs_gpu_vms(host: Host) -> bool:
     """Return whether the host is prepared to pass a GPU to a VM."""
     if not host.room.runtimes or any(lack.closes == lacks.GPUS for lack in host.room.lacks):
         return False

@@ -205,6 +205,14 @@ async def set_states(transaction: Transaction, changed: Sequence[Booking]) -> No
         )
 
 
+async def get_allocations(queries: Queries, allocation_ids: Sequence[str]) -> list[Allocation]:
+    """Return these allocations of bookings, by node and id."""
+    if not allocation_ids:
+        return []
+    found = await queries.fetch("bookings.allocations", allocation_ids=list(allocation_ids), booking_ids=[])
+    return list(map(_allocation, found))
+
+
 async def of_node(
     queries: Queries, node_id: str, *, reported_ids: Sequence[str] = (), all_ahead: bool = False
 ) -> NodeRows:
@@ -219,13 +227,11 @@ async def of_node(
         ahead_ms=None if all_ahead else RISK_AHEAD_MS,
         away_ms=AWAY_MS,
     )
-    ids = row["allocation_ids"]
-    found = await queries.fetch("bookings.allocations", allocation_ids=ids, booking_ids=[]) if ids else []
     plain_fields = NodeRows.__dataclass_fields__.keys() - {"allocations", "disabled", "cleared_ms"}
     return NodeRows(
         disabled=disabled_of(row["disabled"]),
         cleared_ms=json.loads(row["cleared_ms"] or "{}"),
-        allocations=list(map(_allocation, found)),
+        allocations=await get_allocations(queries, row["allocation_ids"]),
         **{name: row[name] for name in plain_fields},
     )
 

@@ -236,6 +236,11 @@ async def bookings_at_risk(queries: Queries) -> list[AffectedNode]:
     return _affected_nodes(await queries.fetch("doctor.bookings_at_risk", named_max=NAMED_MAX + 1))
 
 
+async def nodes_with_competing_bookings(queries: Queries) -> list[str]:
+    """Return the nodes with several current or future bookings, of which some reserve more than GPUs."""
+    return [row["node_id"] for row in await queries.fetch("doctor.nodes_with_competing_bookings")]
+
+
 async def bookings_rolled_back(queries: Queries) -> list[AffectedNode]:
     """Return the nodes of bookings that continue although the creation of their cluster has failed."""
     return _affected_nodes(await queries.fetch("doctor.bookings_rolled_back", named_max=NAMED_MAX + 1))

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from bettercompute.services.bookings import blocked_vms
 from bettercompute.services.doctor.finding import DoctorContext, Finding, count_of, ok, warning
-from bettercompute.store import doctor
+from bettercompute.store import capacity, controller_runs, doctor
 
 __all__ = ["check_at_risk", "check_clean", "check_health", "check_setup", "check_stuck"]
 
@@ -61,6 +62,23 @@ async def check_at_risk(context: DoctorContext) -> Finding:
     return warning(
         f"{count_of(nodes)} with bookings at risk",
         cure="`bookings show ID` says why; bring the node back in order, or move the booking with `bookings repair ID`",
+        nodes=nodes,
+    )
+
+
+async def check_blocked_vms(context: DoctorContext) -> Finding:
+    """Whether each booking can get a VM beside the later bookings of its node."""
+    database = context.database
+    now_ms = await controller_runs.now_ms(database)
+    nodes: list[doctor.AffectedNode] = []
+    for host in await capacity.hosts(database, node_ids=await doctor.nodes_with_competing_bookings(database)):
+        if len(nodes) <= doctor.NAMED_MAX and (booking_id := await blocked_vms.find_one(database, host, now_ms=now_ms)):
+            nodes.append(doctor.AffectedNode(node_id=host.node_id, about=booking_id))
+    if not nodes:
+        return ok("no booking is in the way of another's VM")
+    return warning(
+        f"{count_of(nodes)} with bookings whose VM would be refused because of a later booking",
+        cure="if it needs a VM, move it with `bookings repair ID --replace NODE`; containers are not affected",
         nodes=nodes,
     )
 

@@ -111,6 +111,7 @@ CHECKS: tuple[Check, ...] = (
     Check("gpus.clean", bookings.check_clean),
     Check("gpus.prices", gpu_prices.check),
     Check("bookings.at-risk", bookings.check_at_risk),
+    Check("bookings.vms", bookings.check_blocked_vms),
     Check("bookings.stuck", bookings.check_stuck),
     Check("bookings.unused", bookings.check_billed_after_rollback),
     Check("ledger", ledger.check),

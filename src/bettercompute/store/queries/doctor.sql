@@ -162,6 +162,12 @@ SELECT node_id, min(booking_id || ' (' || risk || ')') AS name, count(*) - 1 AS 
  WHERE risk <> '' AND replaced_by IS NULL AND ends_at > compute_now()
  GROUP BY node_id ORDER BY node_id LIMIT :named_max;
 
+-- name: doctor.nodes_with_competing_bookings
+-- other: read
+SELECT node_id FROM allocations
+ WHERE booking_id IS NOT NULL AND state <> 'ended' AND ends_at > compute_now()
+ GROUP BY node_id HAVING count(*) > 1 AND bool_or(whole_node OR vcpus > 0 OR memory_bytes > 0);
+
 -- name: doctor.bookings_rolled_back
 -- other: read
 SELECT a.node_id, min(booking_id) AS name, count(*) - 1 AS more
