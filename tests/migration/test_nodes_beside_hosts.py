@@ -150,3 +150,8 @@ async def test_a_crash_that_takes_agents_down_with_their_host_is_no_outage_of_th
         await patching.set_state(node_id, "disconnected")
     await patching.work(after_s=601)
     assert ((await patching.node()).startswith("failed lost"), await patching.enabled()) == (True, ["h2"])
+
+
+async def test_it_keeps_its_turn_as_the_canary_of_a_selector(patching):
+    await patching.begin(["h1", "h2", "s1"], drain=False, canary="team=storage")
+    assert await patching.sent() == ["s1"]

@@ -339,7 +339,7 @@ def resume_hint(rollout: dict[str, Any]) -> str:
     """Return a hint on how to resume or cancel a stopped rollout."""
     rollout_id, nodes = rollout["rollout_id"], rollout["nodes"]
     # `pace_binding`: approvers signed the rollout's limits, so resuming cannot override its failure limit.
-    if rollout.get("pace_binding") and rollout["reason"] in {"failures", "canary-failed"}:
+    if rollout.get("pace_binding") and rollout["reason"] in {"failures", "canary-failed", "no-canary"}:
         return (
             f"the other nodes need a new run and a new approval; `better-compute rollouts cancel {rollout_id}` ends it"
         )

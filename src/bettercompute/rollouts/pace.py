@@ -285,7 +285,8 @@ def _decide_without_good_canary(pace: Pace, progress: RolloutProgress) -> Decisi
         return ReplaceCanaries()
     if pace.follows and not progress.canaries_declined:
         return ReplaceCanaries()  # the canaries no longer match the selector, or their nodes were removed
-    return Halt("no-canary", "no canary has applied the change")
+    taken_out = ", or those that have were taken out" if progress.canaries_declined else ""
+    return Halt("no-canary", f"no canary has applied the change{taken_out}")
 
 
 def _count_noun(count: int, singular: str, plural: str) -> str:

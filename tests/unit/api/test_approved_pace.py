@@ -97,6 +97,15 @@ async def test_a_change_that_has_failed_does_not_reach_the_other_nodes(api, cont
     assert (await api.post(f"/v1/batches/{rollout_id}/steps", json={"commands": commands})).status_code == 409
 
 
+async def test_no_resume_does_without_the_canary_that_approvers_have_signed_for(api, context):
+    await api.patch("/v1/nodes/n1/labels", json={"set": {"ring": "0"}})
+    path = f"/v1/rollouts/{await begin(api, ALICE, BOB, canary='ring=0')}"
+    assert (await api.post(f"{path}/exclude", json={"node_id": "n1"})).status_code == 200
+    assert (await released(context), (await api.get(path)).json()["reason"]) == ([], "no-canary")
+    refused = await api.post(f"{path}/resume", json={})
+    assert (refused.status_code, "need a new approval" in refused.text) == (409, True)
+
+
 async def test_only_its_creator_sets_the_pace_of_a_stepwise_batch(api, clients, context):
     batch_id = (await api.post("/v1/commands", json=REBOOT | {"stepwise": True})).json()["batch_id"]
     await sign(api, batch_id, ALICE, BOB)

@@ -192,7 +192,7 @@ function nextStep({ waits_for, waits_until, approvals_required, nodes, message }
   if (waits_for === "failover") return `when the failover has finished (${message})`;
   if (waits_for === "matches") return "when another node matches";
   if (waits_for === "changed-nodes") return "when the changed nodes and their VMs are back";
-  if (waits_for === "canaries") return "when the canaries have succeeded";
+  if (waits_for === "canaries") return "when the canaries have succeeded and are connected";
   if (nodes.running > 2) return `when one of ${counted(nodes.running, "running node")} has ended`;
   if (running.length) return `when ${running.slice(0, 2).join(" or ")} has ended`;
   return waits_for === "nodes" ? "when a waiting node can be asked" : "in a moment";

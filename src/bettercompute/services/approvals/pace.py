@@ -65,7 +65,7 @@ async def check_resume(transaction: Transaction, rollout: StoredRollout, *, at_o
             )
     if rollout.state == RolloutState.HALTED:
         progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
-        if progress.canaries_failed or progress.failed > rollout.failures_max:
+        if progress.canaries_failed or progress.failed > rollout.failures_max or rollout.reason == "no-canary":
             raise refuse(
                 Reason.CONFLICT,
                 f"the run has failed beyond what its approvers accepted ({rollout.message}), so the other nodes need a "

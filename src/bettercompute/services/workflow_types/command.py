@@ -134,7 +134,9 @@ async def _skip_nodes_beside_hosts(
     context: ServiceContext, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
 ) -> bool:
     """Leave a machine's reboot to its host's turn, so that the VMs go down once. Return whether any was left."""
-    beside = await hosts_beside(transaction, [node.subject for node in nodes])
+    # Nothing could replace a canary that a selector has chosen.
+    replaceable_ids = [node.subject for node in nodes if not (node.canary and rollout.canaries_named)]
+    beside = await hosts_beside(transaction, replaceable_ids)
     messages = {
         node_id: HOST_HAS_TURN
         for node_id, host_ids in beside.items()
