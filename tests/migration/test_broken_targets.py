@@ -1,4 +1,4 @@
-"""A rollout stops migrating after failed migrations, and to a host on which VMs crash. The test plays the hosts."""
+"""Drains stop migrating after failed migrations, and to a host on which VMs crash. The test plays the hosts."""
 
 import pytest
 
@@ -37,12 +37,27 @@ class Fleet(Patching):
         await self.hosts.sign(old, RELEASED)
         for node_id in (new, old):
             await self.hosts.sign(node_id)
-        found = await instances.of_host(self.shop.database, new, statuses=())
-        for state, reason in [(messages.INSTANCE_STATE_FAILED, "crashed"), (None, "")] if crashes else []:
-            await self.shop.turn_to(self.shop.now_ms + 1_000)
-            statuses = [status(vm.entry, state or vm.entry.state, made=True, layout=1, reason=reason) for vm in found]
-            await self.shop.signs(new, *statuses, at_ms=self.shop.now_ms, room=linked_room(new), knows_assignments=True)
+        if crashes:
+            await self.crash(new)
         await self.work(after_s=1)
+
+    async def crash(self, node_id):
+        await self.report(node_id, messages.INSTANCE_STATE_FAILED, "crashed")
+        await self.report(node_id)
+
+    async def report(self, node_id, state=None, reason=""):
+        """Let a host report all its VMs in this state, or as they are meant to be."""
+        shop = self.shop
+        await shop.turn_to(shop.now_ms + 1_000)
+        found = await instances.of_host(shop.database, node_id, statuses=())
+        statuses = [status(vm.entry, state or vm.entry.state, made=True, layout=1, reason=reason) for vm in found]
+        await shop.signs(node_id, *statuses, at_ms=shop.now_ms, room=linked_room(node_id), knows_assignments=True)
+
+    async def drain(self, node_id, **fields):
+        """Begin a drain without a rollout, and return its forecast for the first VM."""
+        forecast = await self.shop.ask("POST", "capacity/drain", {"node_id": node_id, "live": True, **fields})
+        await self.shop.work()
+        return forecast["instances"][0]
 
     async def resume(self, **fields):
         await self.shop.ask("POST", f"{self.path}/resume", fields)
@@ -106,10 +121,10 @@ async def test_crashes_on_one_target_halt_it_until_a_retry_or_until_that_host_is
 ):
     await crash_two_vms(fleet, second_target="h2")
     assert (await fleet.state(), await fleet.moves()) == ("halted", 0)
-    assert "failed on their new host (2 crashed)" in await fleet.node("h4")
+    assert "h2 gets no more migrations" in await fleet.node("h4")
     if disables:
         await shop.ask("POST", "capacity/disable", {"node_ids": ["h2"]})
-        await fleet.leave_capacity_on("h6")
+    await fleet.leave_capacity_on("h6")
     await fleet.resume(retry_failed=retries)
     assert (await fleet.state(), await fleet.moves()) == expected
 
@@ -157,7 +172,7 @@ async def test_a_retry_also_resets_the_failures_of_a_host_that_was_held(hosts, f
     assert await fleet.moves() == 2
 
 
-async def test_a_retry_resets_the_count_of_a_target_although_no_host_has_failed(shop, fleet):
+async def test_a_retry_goes_on_without_the_target_although_no_host_has_failed(shop, fleet):
     await fleet.add_host("h4", vms=1)
     await fleet.leave_capacity_on("h2")
     await fleet.begin(["h1", "h3", "h4"])
@@ -167,6 +182,10 @@ async def test_a_retry_resets_the_count_of_a_target_although_no_host_has_failed(
     await shop.ask("POST", f"{fleet.path}/pause")
     await fleet.end_command()
     await fleet.resume(retry_failed=True)
+    assert (await fleet.state(), await fleet.moves()) == ("running", 0)
+    assert "arrivals-fail 1 (h2" in await fleet.node("h4")
+    await fleet.leave_capacity_on("h1")
+    await fleet.work(after_s=16)
     assert (await fleet.state(), await fleet.moves()) == ("running", 1)
 
 
@@ -190,3 +209,110 @@ async def test_a_host_is_not_blamed_for_vms_that_fail_after_they_have_left_it(sh
     await fleet.leave_capacity_on("h1")
     await fleet.end_command()
     assert (await fleet.state(), await fleet.moves()) == ("running", 1), await fleet.node("h5")
+
+
+async def drain_two_hosts_to_h2(fleet):
+    """Two drains at once each send one VM to h2. h4 has a third VM."""
+    await fleet.add_host("h4", vms=1)
+    await fleet.leave_capacity_on("h2")
+    for node_id in ("h1", "h3"):
+        await fleet.drain(node_id)
+    for node_id in ("h1", "h3"):
+        await fleet.hosts.sign(node_id, RELEASED)
+    for node_id in ("h2", "h1", "h3"):
+        await fleet.hosts.sign(node_id)
+    assert await fleet.moves() == 0
+
+
+@pytest.mark.parametrize("live", [True, False, None])
+async def test_a_host_on_which_arrivals_crash_gets_no_vm_from_a_later_drain(shop, fleet, live):
+    await drain_two_hosts_to_h2(fleet)
+    await fleet.crash("h2")
+    await shop.turn_to(shop.now_ms + 48 * 3_600_000)
+    await fleet.start_gateway()
+    planned = await fleet.drain("h4", live=live)
+    assert (planned["node_id"], await fleet.moves()) == (None, 0)
+    assert "arrivals-fail 1 (h2" in planned["reason"]
+    assert "`better-compute capacity enable h2`" in planned["reason"]
+
+
+async def test_enabling_the_host_forgets_its_failed_arrivals(shop, fleet):
+    await drain_two_hosts_to_h2(fleet)
+    await fleet.crash("h2")
+    await shop.turn_to(shop.now_ms + 1_000)
+    await shop.ask("POST", "capacity/enable", {"node_ids": ["h2"]})
+    await fleet.crash("h2")
+    assert ((await fleet.drain("h4"))["node_id"], await fleet.moves()) == ("h2", 1)
+
+
+async def test_a_crash_counts_before_its_migration_has_cleaned_up(hosts, fleet):
+    await fleet.add_host("h4", vms=1)
+    await fleet.leave_capacity_on("h2")
+    for node_id in ("h1", "h3"):
+        await fleet.drain(node_id)
+    for node_id in ("h1", "h3"):
+        await hosts.sign(node_id, RELEASED)
+    await hosts.sign("h2")
+    await fleet.crash("h2")
+    assert ((await fleet.drain("h4"))["node_id"], await fleet.moves()) == (None, 2)
+
+
+async def test_a_refused_migration_does_not_go_on_to_such_a_host(shop, hosts, fleet):
+    await drain_two_hosts_to_h2(fleet)
+    await fleet.add_host("h5")
+    await fleet.leave_capacity_on("h5")
+    await fleet.drain("h4")
+    await fleet.leave_capacity_on("h2")
+    await fleet.crash("h2")
+    await hosts.sign("h4", KEPT, reason="link-lost", message="the connection was silent")
+    for node_id in ("h5", "h4", "h5", "h4"):
+        await hosts.sign(node_id)
+    assert (await fleet.moves(), len(await hosts.entries("h2"))) == (0, 2)
+
+
+async def test_such_a_host_takes_new_vms_and_migrations_that_name_it(shop, fleet):
+    await drain_two_hosts_to_h2(fleet)
+    await fleet.crash("h2")
+    await shop.order("new", node_id="h2")
+    await fleet.hosts.sign("h2")
+    await shop.ask("POST", "instances/h4-0/move", {"live": True, "node_id": "h2"})
+    assert ((await shop.ask("GET", "instances/new"))["node_id"], await fleet.moves()) == ("h2", 1)
+
+
+@pytest.mark.parametrize(("after_s", "reason"), [(601, "crashed"), (0, "pool-unreachable")])
+async def test_later_or_unrelated_failures_leave_a_host_open(shop, fleet, after_s, reason):
+    await drain_two_hosts_to_h2(fleet)
+    await shop.turn_to(shop.now_ms + 1_000 * after_s)
+    await fleet.report("h2", messages.INSTANCE_STATE_FAILED, reason)
+    assert (await fleet.drain("h4"))["node_id"] == "h2"
+
+
+async def test_a_rollout_that_has_sent_it_nothing_goes_on(fleet):
+    await drain_two_hosts_to_h2(fleet)
+    await fleet.add_host("h5", vms=2)
+    await fleet.add_host("h6")
+    await fleet.leave_capacity_on("h6")
+    await fleet.begin(["h5"])
+    await fleet.crash("h2")
+    await fleet.arrive("h5", "h6", crashes=False)
+    assert (await fleet.state(), await fleet.moves()) == ("running", 1)
+
+
+@pytest.mark.parametrize(("starts", "expected"), [(False, ("failed", 0)), (True, ("running", 1))])
+async def test_a_vm_that_hangs_after_a_rollback_halts_its_drain(shop, hosts, fleet, starts, expected):
+    await fleet.add_host("h4", vms=2)
+    await fleet.leave_capacity_on("h2")
+    await fleet.begin(["h4"])
+    await hosts.sign("h4", KEPT, reason="not-running", message="QEMU has crashed")
+    for _ in range(2):
+        await hosts.sign("h2")
+        await fleet.report("h4", messages.INSTANCE_STATE_CHANGING)
+        await fleet.work()
+    await fleet.work(after_s=800)
+    assert (await fleet.state(), await fleet.moves()) == ("running", 0)
+    if starts:
+        await fleet.report("h4")
+    for after_s in (600, 16, 31):
+        await fleet.work(after_s=after_s)
+    assert (await fleet.state(), await fleet.moves()) == expected
+    assert ("has not started again" in await fleet.node("h4")) == (not starts)

@@ -146,4 +146,6 @@ async def test_a_drain_halts_when_vms_crash_on_their_new_host(shop, hosts, patch
     await crash_and_restart(shop, "h2", *(entry.name for entry in await hosts.entries("h2")))
     await finish_move(hosts, "h1", "h2")  # the third was under way
     assert await patching.moves() == moves
-    assert ("VMs have failed on their new hosts" in str(await shop.ask("GET", "capacity/h1/drain"))) == (not moves)
+    assert (
+        "VMs have failed on their new hosts (h2: 2 crashed)" in str(await shop.ask("GET", "capacity/h1/drain"))
+    ) == (not moves)

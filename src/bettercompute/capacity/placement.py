@@ -66,6 +66,7 @@ OTHER_SITE: Final = "other-site"
 LABEL: Final = "label"
 RUNTIME: Final = "runtime"
 UNFIT: Final = "unfit"
+FAILS_ARRIVALS: Final = "arrivals-fail"
 CPU_LEVEL: Final = "cpu-level"
 CAPABILITY: Final = "capability:"
 NETWORK: Final = "network"
@@ -179,6 +180,8 @@ class Demand:
 
     Hosts that drop guests' packets or cannot receive migrations are then rejected, because staying is better.
     """
+    may_stay: bool = False
+    """The VM is to be migrated, running or not, and nobody has named the host. `ArrivalsFail` then rejects a host."""
     is_down: bool = False
     """The VM has lost its host. A host that awaits a reboot takes it, because that is better than staying down."""
 
@@ -712,6 +715,8 @@ def _why_unsuited(host: Host, demand: Demand) -> str:
         return RUNTIME
     if (missing_requirement := lack_for(host, demand)) is not None:
         return NOT_REPORTED if missing_requirement.reason == lacks.NOT_EXAMINED else UNFIT
+    if demand.may_stay and host.fails_arrivals:
+        return FAILS_ARRIVALS
     if insufficient_cpu_level(host, demand):
         return CPU_LEVEL
     needed_capabilities = demand.capabilities
@@ -814,6 +819,10 @@ def _reason_remark(reason: str, hosts: Sequence[Host], demand: Demand, free_word
     if reason == BOOKED:
         return _other_booking_remark(hosts[0], demand)
     hosts = [host.for_instance_of(demand.booking_id) for host in hosts]
+    if reason == FAILS_ARRIVALS:
+        node_ids = " ".join(host.node_id for host in hosts[:3])
+        fix = f"after a repair, run `better-compute capacity enable {node_ids}`"
+        return f" ({node_ids}: VMs have failed on arrival; {fix})"
     if reason == MAC_ADDRESS:
         return f" ({demand.mac_address_limit})"
     if reason == OTHER_SITE:

@@ -26,6 +26,7 @@ from bettercompute.text.quantities import format_size
 from bettercompute.vms import lacks, memory_overcommit
 
 __all__ = [
+    "ARRIVALS_FAIL",
     "CAPACITY_SHORT",
     "CPUS_MAX",
     "DEFAULT_TERMS",
@@ -42,6 +43,8 @@ __all__ = [
     "parse_cpus",
 ]
 
+ARRIVALS_FAIL: Final = "ArrivalsFail"
+"""The condition of a host on which too many VMs have crashed or failed soon after their migration."""
 CAPACITY_SHORT: Final = "CapacityShort"
 """The condition of a host that has less than was sold."""
 EMULATOR_BYTES: Final = 128 << 20
@@ -201,6 +204,8 @@ class Host:
 
     drops_packets: bool = False
     """It has the condition `ForwardingBlocked`."""
+    fails_arrivals: bool = False
+    """It has the condition `ArrivalsFail`."""
     rebooting_rollout_id: str | None = None
     """The rollout that has sent a command to its machine, and may reboot it at any moment."""
     reboot_pending_for_ms: int | None = None

@@ -18,8 +18,8 @@ from bettercompute.services import occupancy
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.storage import brakes
 from bettercompute.services.workflow_types import WORK
-from bettercompute.services.workflow_types.drain import Turn, describe_failures_on_target
-from bettercompute.store import rollout_watch, rollouts
+from bettercompute.services.workflow_types.drain import Turn
+from bettercompute.store import failing_vms, rollout_watch, rollouts
 from bettercompute.store.database import Transaction
 from bettercompute.store.rollouts import StoredRollout
 
@@ -51,9 +51,9 @@ async def take_steps(
             has_changed |= await turn.after_command(transaction, next_step(WorkflowType.DRAIN, status))
             continue
         held = await _why_held(transaction, rollout, clocks) or why_over_limit
-        # This reads a day's migrations, so all turns share the result. The returning hosts are enabled by now.
+        # This reads all the rollout's nodes, so the turns share the result. The returning hosts are enabled by now.
         if failed_on_target is None and turn.phase is Phase.DRAINING and not held:
-            failed_on_target = await describe_failures_on_target(transaction, rollout)
+            failed_on_target = await failing_vms.describe_broken_target(transaction, rollout)
         has_changed |= await turn.take_step(
             transaction,
             held=held,

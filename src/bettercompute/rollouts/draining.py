@@ -97,7 +97,7 @@ class Facts:
     needs_retry: bool = False
     """Its drain has halted, or a guest's migration has failed. Free capacity would not help."""
     failed_on_target: str = ""
-    """The rollout's VMs that have failed on a host which is to blame, and still accepts VMs. Empty: there is none."""
+    """The message of an enabled host that has got the rollout's VMs, and then `ArrivalsFail`. Empty: there is none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -235,11 +235,7 @@ def _leave_to_host(facts: Facts) -> EndWorkflow:
 
 def _next_step_of_drain(facts: Facts) -> Step:
     if facts.failed_on_target:
-        return _failed(
-            "not-drained",
-            f"VMs that the rollout has migrated have failed on their new host ({facts.failed_on_target}): "
-            "repair or disable that host, and resume the rollout with --retry-failed",
-        )
+        return _failed("not-drained", f"{facts.failed_on_target}; to continue, resume the rollout with --retry-failed")
     if facts.is_moving:
         if facts.migrations_held:
             return Drain(f"no further migration begins: {facts.migrations_held}")

@@ -17,9 +17,9 @@ __all__: list[str] = []
 RECENT_MS: Final = 3_600_000
 """Crashes count together only within this time. Over a long rollout, unrelated ones would add up."""
 ARRIVAL_MS: Final = 10 * 60_000
-"""A VM that crashes or fails this soon after its migration counts against the drain."""
+"""A VM that crashes or fails this soon after its migration counts against its drain and its new host."""
 TARGET_MS: Final = 24 * 3_600_000
-"""A rollout adds up the failed arrivals on one host over this time."""
+"""The failed arrivals on one host add up over this time."""
 HUNG_MS: Final = 10 * 60_000
 """A VM that is still `starting` or unreported this long after its host's reboot or its migration counts as stranded."""
 HISTORY_MS: Final = 24 * 3_600_000
@@ -48,16 +48,6 @@ class FailingVm:
     """It ran until its host's change, the host has rebooted, and it has not run in the new boot."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Target:
-    """A host to which a rollout has migrated VMs."""
-
-    node_id: str
-    arrived: int
-    vms: list[FailingVm]
-    """Those that have crashed or failed soon after their arrival."""
-
-
 def count_failures(vms: Sequence[FailingVm]) -> int:
     """Return how many independent failures these VMs show."""
     return len({vm.owner if vm.owner and not _is_stranded(vm) else vm.instance_id for vm in _relevant(vms)})
@@ -67,11 +57,6 @@ def is_host_at_fault(vms: Sequence[FailingVm], *, running: int) -> bool:
     """Return whether the failing VMs of a host, on which `running` VMs run now, are enough to blame that host."""
     starts_no_vm = not running and any(map(_is_stranded, _relevant(vms)))
     return starts_no_vm or count_failures(vms) >= _FAILURES_MIN + running // _RUNNING_VMS_PER_FAILURE
-
-
-def is_target_at_fault(target: Target) -> bool:
-    """Return whether so many of the VMs that have arrived on a host have failed that it must get no more."""
-    return is_host_at_fault(target.vms, running=target.arrived)
 
 
 def is_host_in_doubt(vms: Sequence[FailingVm], *, awaited: Sequence[FailingVm], running: int) -> bool:

@@ -435,6 +435,7 @@ def _host(row: Row) -> Host:
         cpu_model=row["cpu_model"] or "",
         is_lost=row["is_lost"],
         drops_packets=row["drops_packets"],
+        fails_arrivals=row["fails_arrivals"],
         bookings=row["bookings"],
         lacking_devices=tuple(row["lacking_devices"] or ()),
         disabled_gpus=capacity_gpus.disabled_of(row["disabled_gpus"]),

@@ -1,4 +1,4 @@
-"""Find the VMs that have crashed or failed after a rollout's change of their host, or after a drain's migration."""
+"""Find the VMs that have crashed or failed after a rollout's change of their host, or after a migration."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from bettercompute.rollouts.failing_vms import (
     RECENT_MS,
     TARGET_MS,
     FailingVm,
-    Target,
     awaits_storage,
 )
 from bettercompute.rollouts.pace import return_within_ms
@@ -69,25 +68,41 @@ async def on_changed_hosts(queries: Queries, rollout: StoredRollout) -> list[Cha
     return list(hosts.values())
 
 
-async def after_leaving(queries: Queries, node_id: str, *, since_ms: int) -> list[FailingVm]:
-    """Return the VMs that have left a host since `since_ms`, and have crashed or failed soon after their arrival."""
-    return list(dict.fromkeys(map(_vm, await _failed_arrivals(queries, [node_id], since_ms=since_ms))))
+async def after_leaving(queries: Queries, node_id: str, *, since_ms: int) -> dict[str, list[FailingVm]]:
+    """Return, by new host, the VMs that have left a host since `since_ms`, and have crashed or failed on arrival."""
+    by_target: dict[str, list[FailingVm]] = {}
+    for row in await _failed_arrivals(queries, source_id=node_id, since_ms=since_ms):
+        by_target.setdefault(row["node_id"], []).append(_vm(row))
+    return by_target
 
 
-async def on_targets(queries: Queries, rollout: StoredRollout) -> list[Target]:
-    """Return the hosts on which VMs from a rollout's drains have failed on arrival, lately and since its last retry."""
-    [drained] = await queries.fetch("failing_vms.drained_by_rollout", rollout_id=rollout.rollout_id)
-    since_ms = max(rollout.created_at_ms, drained["retried_ms"] or 0, rollout.now_ms - TARGET_MS)
-    targets: dict[str, Target] = {}
-    for row in await _failed_arrivals(queries, drained["node_ids"] or [], since_ms=since_ms):
-        target = targets.setdefault(row["node_id"], Target(node_id=row["node_id"], arrived=row["arrived"], vms=[]))
-        target.vms.append(_vm(row))
-    return list(targets.values())
+async def on_target(queries: Queries, node_id: str, *, since_ms: int) -> tuple[int, list[FailingVm]]:
+    """Return how many VMs have migrated to a host since `since_ms`, and those that have failed. (0, []): none has."""
+    rows = await _failed_arrivals(queries, target_id=node_id, since_ms=since_ms)
+    return (rows[0]["arrived"] if rows else 0), list(map(_vm, rows))
 
 
-async def _failed_arrivals(queries: Queries, node_ids: list[str], *, since_ms: int) -> list[Row]:
+async def describe_broken_target(queries: Queries, rollout: StoredRollout) -> str:
+    """Return the message of an enabled host that has got a rollout's VMs, and then `ArrivalsFail`. Empty: none has.
+
+    Only what has happened since the rollout's last retry counts.
+    """
+    row = await queries.fetch_one(
+        "failing_vms.broken_target", rollout_id=rollout.rollout_id, since_ms=rollout.created_at_ms, target_ms=TARGET_MS
+    )
+    return "" if row is None else row["message"]
+
+
+async def _failed_arrivals(
+    queries: Queries, *, source_id: str | None = None, target_id: str | None = None, since_ms: int
+) -> list[Row]:
     rows = await queries.fetch(
-        "failing_vms.after_leaving", node_ids=node_ids, since_ms=since_ms, arrival_ms=ARRIVAL_MS, history_ms=HISTORY_MS
+        "failing_vms.on_arrival",
+        source_id=source_id,
+        target_id=target_id,
+        since_ms=since_ms,
+        arrival_ms=ARRIVAL_MS,
+        history_ms=HISTORY_MS,
     )
     return list(rows)
 

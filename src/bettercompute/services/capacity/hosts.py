@@ -16,7 +16,7 @@ from bettercompute.capacity.placement import LABEL_KEYS
 from bettercompute.capacity.room import Host, Terms, check_terms
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import occupancy, spec_decisions
-from bettercompute.services.capacity import room
+from bettercompute.services.capacity import failed_arrivals, room
 from bettercompute.services.commands.targets import Targets, choose_by_role
 from bettercompute.services.context import ServiceContext
 from bettercompute.store import audit, capacity, pool_disks
@@ -90,9 +90,10 @@ async def enable(
     for host in found:
         wanted = Terms(**{**host.terms._asdict(), **terms})
         check_terms(host, replace(host, terms=wanted))
-        if not host.enabled or wanted != host.terms:
+        if not host.enabled or host.fails_arrivals or wanted != host.terms:
             new_terms_by_node[host.node_id] = wanted._asdict()
     await capacity.configure(transaction, node_ids=list(new_terms_by_node), enabled=True, terms=terms)
+    await failed_arrivals.clear(transaction, [host.node_id for host in found if host.fails_arrivals])
     await room.settle(transaction, list(new_terms_by_node))
     await room.mark(transaction, node_ids)
     await _record(context, transaction, new_terms_by_node, actor=asked_by, action="capacity.enable")

@@ -78,6 +78,12 @@ class Change:
         return bool(self.boot_id and self.old.ran_in_boot) and self.boot_id != self.old.ran_in_boot
 
     @property
+    def is_new_failure(self) -> bool:
+        """Whether the guest has crashed or failed, and was not stored with that state and reason before."""
+        has_failed = self.state is State.FAILED or CAUSE_BY_REASON.get(self.item.reason) == Cause.CRASHED
+        return has_failed and (self.state, self.item.reason) != (self.old.state, self.old.reason)
+
+    @property
     def is_up(self) -> bool:
         """Whether the guest runs, and is neither paused nor frozen."""
         return self.state is State.RUNNING and self.item.reason not in CAUSE_BY_REASON

@@ -20,7 +20,7 @@ from typing import Final
 from bettercompute import telemetry
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import stale_read
-from bettercompute.services.capacity import room
+from bettercompute.services.capacity import failed_arrivals, room
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import lookup, metering, outages
 from bettercompute.services.instances.attachment_records import RECORDS, HostWriteBatch
@@ -110,9 +110,10 @@ async def write(
             await kind.after_write(transaction, batch)
     if part_of is None:  # a migration's copy is not billed, and has no outages
         await _follow_billing(transaction, batch, items, hidden=hidden)
-        await outages.record_changes(
-            context, transaction, _outage_changes(batch, items, hidden=hidden, boot_id=boot_id)
-        )
+        changes = _outage_changes(batch, items, hidden=hidden, boot_id=boot_id)
+        await outages.record_changes(context, transaction, changes)
+        failed_ids = [change.old.instance_id for change in changes if change.is_new_failure]
+        await failed_arrivals.judge_host(transaction, node_id, failed_ids=failed_ids)
     events: list[outbox.NewEvent] = []
     for item in changed:
         events += _fault_events(batch, item)

@@ -581,9 +581,12 @@ async def _why_halted(queries: Queries, node_id: str, latest: Iterable[Workflow]
     ]
     failed = [workflow for workflow in failed if workflow.reason not in _GUEST_SPECIFIC_REASONS]
     departed = await stored_failing_vms.after_leaving(queries, node_id, since_ms=since_ms)
-    failed_on_arrival = failing_vms.count_failures(departed)
+    failed_on_arrival = failing_vms.count_failures([vm for vms in departed.values() for vm in vms])
     if failed_on_arrival and failed_on_arrival + len(failed) >= _FAILURES_MAX:
-        problem = f"VMs have failed on their new hosts ({failing_vms.describe(departed)})"
+        by_host = [
+            f"{target}: {text}" for target in sorted(departed) if (text := failing_vms.describe(departed[target]))
+        ]
+        problem = f"VMs have failed on their new hosts ({'; '.join(by_host)})"
         return f"the drain has halted, because {problem}: repair or disable those hosts, and {_retry_hint(node_id)}"
     if len(failed) < _FAILURES_MAX and not any(workflow.reason.startswith(_STORE_FAULTS) for workflow in failed):
         return ""

@@ -62,6 +62,7 @@ async def demand(
     # The plan's selector says what was sold, such as a site. An explicit `node_id` overrides it.
     plan_selector = () if plan is None or destination.node_id else plan.requirements
     will_run = entry.state == messages.INSTANCE_STATE_RUNNING and not is_off
+    may_stay = not (destination.is_down or destination.node_id)
     needed = replace(
         await room.demand_like(queries, entry),
         node_id=destination.node_id,
@@ -69,9 +70,10 @@ async def demand(
         scope=destination.scope,
         avoid=tuple(avoid),
         preferred=selectors.parse(entry.selector) if entry.selector else (),
-        # `is_served` excludes hosts with a known fault. An explicit `node_id` skips that check, because the fault may
-        # not affect this guest.
-        is_served=will_run and not (destination.is_down or destination.node_id),
+        # These two exclude hosts with a known fault. An explicit `node_id` skips that check, because the fault may not
+        # affect this guest.
+        is_served=will_run and may_stay,
+        may_stay=may_stay,
         is_down=destination.is_down,
     )
     # Release 0.5.0 pinned instances to CPUs without recording that they share them, so the plan decides.

@@ -19,7 +19,7 @@ from bettercompute.capacity import placement
 from bettercompute.capacity.occupancy import Occupancy
 from bettercompute.capacity.room import Host
 from bettercompute.delivery.interruptions import Cancel
-from bettercompute.rollouts import draining, failing_vms
+from bettercompute.rollouts import draining
 from bettercompute.rollouts.draining import Facts, Phase
 from bettercompute.rollouts.pace import RolloutState
 from bettercompute.rollouts.waiting import describe_moment
@@ -34,7 +34,6 @@ from bettercompute.services.workflow_types.command import CommandWork, fail_inca
 from bettercompute.services.workflow_types.work import ACTOR, cancel_commands
 from bettercompute.store import bookings, capacity, rollout_watch, rollouts
 from bettercompute.store import drains as stored_drains
-from bettercompute.store import failing_vms as stored_failing_vms
 from bettercompute.store.database import Transaction
 from bettercompute.store.occupancy import hosts_beside
 from bettercompute.store.rollouts import EndedNode, ReadyNode, RunningNode, StartedNode, StoredRollout
@@ -169,7 +168,7 @@ class Turn:
         `held` says why the rollout may not start anything now, or is empty. `others` are the rollout's other running
         nodes. Time before `paused_until_ms`, when dispatch was last paused, does not count as waiting.
         `failover_waits`: a VM waits for capacity to fail over in one of the host's pools.
-        `failed_on_target` is the result of `describe_failures_on_target`.
+        `failed_on_target` is the result of `store.failing_vms.describe_broken_target`.
         """
         held = held or self._why_retry_waits
         facts = await self._facts(transaction, why_held=held, paused_until_ms=paused_until_ms)
@@ -477,16 +476,6 @@ class Turn:
         if step.cancel and node.command_id is not None:
             await cancel_commands(context, transaction, [node.command_id], asked_by=ACTOR, why=step.message)
         return True
-
-
-async def describe_failures_on_target(transaction: Transaction, rollout: StoredRollout) -> str:
-    """Describe the VMs that have failed on a broken host which could get more. Empty: there is no such host."""
-    for target in await stored_failing_vms.on_targets(transaction, rollout):
-        if failing_vms.is_target_at_fault(target) and any(
-            host.enabled for host in await capacity.hosts(transaction, node_ids=[target.node_id])
-        ):
-            return failing_vms.describe(target.vms)
-    return ""
 
 
 async def _hosts_in_service_beside(transaction: Transaction, node_id: str) -> list[str]:

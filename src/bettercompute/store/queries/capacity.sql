@@ -185,6 +185,8 @@ SELECT n.node_id, c.enabled, c.vcpu_factor, c.keep_memory_bytes, c.keep_disk_byt
          AS reboot_pending_for_ms,
        EXISTS (SELECT FROM node_conditions k
                 WHERE k.node_id = n.node_id AND k.type = 'ForwardingBlocked' AND k.status = 'true') AS drops_packets,
+       EXISTS (SELECT FROM node_conditions k
+                WHERE k.node_id = n.node_id AND k.type = 'ArrivalsFail' AND k.status = 'true') AS fails_arrivals,
        c.lost_after_ms IS NOT NULL
          AND c.lost_after_ms >= coalesce((SELECT to_ms(t.attested_at) FROM node_status t
                                            WHERE t.node_id = n.node_id COLLATE "default"), 0)

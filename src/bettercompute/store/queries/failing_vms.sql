@@ -116,20 +116,35 @@ SELECT w.workflow_id, w.subject, w.node_id, to_ms(w.ended_at) AS ended_at_ms, to
            AND (o.until IS NULL OR o.until > w.changed_at - ms(:history_ms)) LIMIT 1) IS NULL
  ORDER BY w.node_id, i.instance_id;
 
--- name: failing_vms.drained_by_rollout
--- other: read once in each step of a rollout that is draining hosts
-SELECT array_agg(subject) FILTER (WHERE data ? 'drain_since_ms') AS node_ids,
-       max((data ->> 'retried_ms')::bigint) AS retried_ms
-  FROM workflows WHERE rollout_id = :rollout_id;
+-- name: failing_vms.broken_target
+-- other: read once in each step of a rollout that is draining hosts; reads migrations only if a host has the condition
+WITH drained AS MATERIALIZED (
+  SELECT array_agg(subject) FILTER (WHERE data ? 'drain_since_ms') AS node_ids,
+         at_ms(greatest(max((data ->> 'retried_ms')::bigint), :since_ms::bigint)) AS since
+    FROM workflows WHERE rollout_id = :rollout_id)
+SELECT k.message FROM node_conditions k CROSS JOIN drained d
+ WHERE k.type = 'ArrivalsFail' AND k.status = 'true' AND k.changed_at >= d.since
+   AND (SELECT c.enabled FROM capacity c WHERE c.node_id = k.node_id)
+   AND (SELECT true FROM workflows m
+         WHERE m.rollout_id IS NULL AND m.ended_at BETWEEN greatest(d.since, k.changed_at - ms(:target_ms)) AND compute_now()
+           AND m.type = 'move' AND m.data -> 'node_ids' ->> 0 = ANY (d.node_ids) AND m.data -> 'node_ids' ->> 1 = k.node_id
+         LIMIT 1)
+ ORDER BY k.node_id LIMIT 1;
 
--- name: failing_vms.after_leaving
--- other: read at each step of a drain; the first of a migration's `node_ids` is its source
-WITH arrivals AS MATERIALIZED (
+-- name: failing_vms.on_arrival
+-- other: read at each step of a drain, and when a VM fails that has migrated. A migration's `node_ids` are its source
+-- and its target. A drain counts its failed migrations itself, but a VM can crash on its target however those end
+WITH migrations AS (
+  SELECT subject, data, state, started_at, ended_at FROM workflows
+   WHERE rollout_id IS NULL AND type = 'move' AND ended_at BETWEEN at_ms(:since_ms::bigint) AND compute_now()
+   UNION ALL
+  SELECT subject, data, state, started_at, compute_now() FROM workflows
+   WHERE rollout_id IS NULL AND type = 'move' AND ended_at IS NULL AND state = 'running'),
+arrivals AS MATERIALIZED (
   SELECT substr(subject, length('instance/') + 1) AS instance_id, data -> 'node_ids' ->> 1 AS node_id, started_at,
          ended_at + ms(:arrival_ms) AS watched_until, count(*) OVER (PARTITION BY data -> 'node_ids' ->> 1) AS arrived
-    FROM workflows
-   WHERE rollout_id IS NULL AND ended_at BETWEEN at_ms(:since_ms::bigint) AND compute_now()
-     AND type = 'move' AND state = 'succeeded' AND data -> 'node_ids' ->> 0 = ANY (:node_ids::text[]))
+    FROM migrations
+   WHERE data -> 'node_ids' ->> 0 = :source_id::text AND state = 'succeeded' OR data -> 'node_ids' ->> 1 = :target_id::text)
 SELECT DISTINCT m.node_id, m.arrived, i.instance_id, i.owner,
        CASE WHEN i.state = 'failed' THEN i.reason ELSE 'crashed' END AS reason,
        (SELECT true FROM outages o WHERE o.instance_id = i.instance_id AND o.until IS NULL) IS NOT NULL AS is_down,
