@@ -86,7 +86,9 @@ class Leaving:
     is_moving: bool = False
     """Its migration is running now."""
     is_restarting: bool = False
-    """Its migration was rolled back, and its guest does not run again yet."""
+    """Its migration was rolled back, and its guest does not run again yet, but still has time to."""
+    is_hung: bool = False
+    """That time is over, and its guest is still starting."""
     is_live: bool = False
     why_not_live: str = ""
 
@@ -363,11 +365,25 @@ async def _remaining(queries: Queries, node_id: str, *, since_ms: int | None, le
         queries, [resident.instance_id for resident in residents], workflow_type=moves.TYPE
     )
     halt = "" if since_ms is None else await _why_halted(queries, node_id, latest.values(), since_ms=since_ms)
+    now_ms = await controller_runs.now_ms(queries)
     found = [
-        _status_from_last_migration(resident, latest.get(resident.instance_id), since_ms=since_ms)
+        _status_from_last_migration(resident, latest.get(resident.instance_id), since_ms=since_ms, now_ms=now_ms)
         for resident in residents
     ]
-    return [leaving if leaving.is_moving else replace(leaving, reason=leaving.reason or halt) for leaving in found]
+    why_hung = _why_hung(found)
+    return [
+        leaving if leaving.is_moving else replace(leaving, reason=why_hung or leaving.reason or halt)
+        for leaving in found
+    ]
+
+
+def _why_hung(remaining: Sequence[Leaving]) -> str:
+    """Return why a guest that hangs after a rollback halts its drain, as the next could hang too. Empty: none does."""
+    hung = next((leaving.instance for leaving in remaining if leaving.is_hung), None)
+    if hung is None:
+        return ""
+    problem = f"{hung.entry.name} has not started again after its migration was rolled back"
+    return f"the drain has halted, because {problem}: fix or stop it, and {_retry_hint(hung.node_id)}"
 
 
 def _destination(drain: Drain) -> Destination:
@@ -382,8 +398,12 @@ def _live_mode(instance: Instance, *, live: bool | None, restartable: Collection
 
 def _is_settling(instance: Instance, *, now_ms: int) -> bool:
     """Return whether a guest is still booting or shutting down, after which it may leave or stay."""
-    patience_ms = _SETTLING_MS + instance.entry.shutdown_timeout_ms
-    return instance.state in (State.STARTING, State.STOPPING) and now_ms - instance.state_since_ms < patience_ms
+    is_changing = instance.state in (State.STARTING, State.STOPPING)
+    return is_changing and now_ms - instance.state_since_ms < _patience_ms(instance)
+
+
+def _patience_ms(instance: Instance) -> int:
+    return _SETTLING_MS + instance.entry.shutdown_timeout_ms
 
 
 def _has_just_powered_off(instance: Instance, drain: Drain, *, now_ms: int) -> bool:
@@ -556,7 +576,9 @@ async def _failed_without_guest(queries: Queries, node_id: str, residents: Seque
     }
 
 
-def _status_from_last_migration(instance: Instance, last: Workflow | None, *, since_ms: int | None) -> Leaving:
+def _status_from_last_migration(
+    instance: Instance, last: Workflow | None, *, since_ms: int | None, now_ms: int
+) -> Leaving:
     """Return an instance's status according to its last migration, whose `node_ids` are the source and the target."""
     if last is None or last.state is WorkflowState.SUCCEEDED:
         return Leaving(instance=instance)
@@ -566,7 +588,10 @@ def _status_from_last_migration(instance: Instance, last: Workflow | None, *, si
         return Leaving(instance=instance, node_id=last.node_ids[1], is_moving=True, is_live=MoveData.of(last.data).live)
     if since_ms is None or (last.ended_at_ms or 0) < since_ms:  # a failure before this drain does not count
         return Leaving(instance=instance)
-    stayed = Leaving(instance=instance, is_restarting=instance.state is State.STARTING)
+    stayed = Leaving(instance=instance)
+    if instance.state is State.STARTING:
+        is_hung = now_ms - max(instance.state_since_ms, last.ended_at_ms or 0) >= _patience_ms(instance)
+        stayed = replace(stayed, is_restarting=not is_hung, is_hung=is_hung)
     if last.reason in (PAUSED, CALLER_REVOKED):  # an interruption is no failure, so the drain tries again
         return stayed
     return replace(stayed, reason=f"its migration did not succeed ({last.message}): {_retry_hint(instance.node_id)}")
