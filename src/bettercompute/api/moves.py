@@ -48,6 +48,7 @@ from bettercompute.store import bookings, instance_workflows
 from bettercompute.store import drains as stored_drains
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Instance
+from bettercompute.vms.backups import snapshots
 from bettercompute.vms.states import State
 
 __all__ = ["router"]
@@ -333,6 +334,7 @@ def _leaving_shape(leaving: Leaving, destination: Destination) -> LeavingShape:
         owner=leaving.instance.entry.owner,
         state=leaving.instance.state,
         disk_bytes=demand_of(as_local).disk_bytes if copies_disks else 0,
+        snapshot_bytes=snapshots.reserved_bytes(as_local) if copies_disks else 0,
         moving=leaving.is_moving,
         node_id=leaving.node_id,
         reason=leaving.reason,

@@ -28,6 +28,9 @@ def print_forecast(answer: Mapping[str, Any]) -> None:
             ((vm["name"], vm["owner"], vm["state"], vm["disk_bytes"], vm["node_id"] or "stays") for vm in instances),
             empty="",
         )
+    if with_snapshots := [vm for vm in instances if vm.get("snapshot_bytes")]:
+        sizes = ", ".join(f"{format_size(vm['snapshot_bytes'])} of {vm['name']}" for vm in with_snapshots)
+        output.console.print(f"The sizes include snapshots, each as large as its VM's disks: {sizes}.")
     if live := [vm["name"] for vm in instances if vm["node_id"] and vm.get("live")]:
         output.console.print(f"Live, without a restart: {', '.join(live)}.")
     cold = [vm for vm in instances if vm["node_id"] and not vm.get("live")]

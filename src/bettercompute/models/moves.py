@@ -132,7 +132,9 @@ class LeavingShape(Model):
     state: InstanceStateName
     """As in `GET /v1/instances`."""
     disk_bytes: int
-    """At most this much is copied while it is off: all its disks, unless they stay in a storage pool."""
+    """At most this much is copied while it is off: its disks and snapshots, unless they stay in a storage pool."""
+    snapshot_bytes: int = 0
+    """The part of `disk_bytes` that its snapshots reserve."""
     moving: bool
     """Its migration is in progress."""
     node_id: str | None
@@ -172,7 +174,7 @@ class DrainShape(Model):
     moving: bool
     """A migration from or to this host is in progress, even if it only has the old disks left to delete."""
     disk_bytes: int
-    """All disks of the instances that can migrate."""
+    """All disks and snapshots of the instances that can migrate."""
     instances: list[LeavingShape]
     """Those that are still on the host."""
     bookings: list[StayingBookingShape]
