@@ -2,7 +2,8 @@
 
 Only what is known to be safe stays. A list of secrets and names is never complete: the API may be down, a customer may
 have left, and a library may quote any value in an error. So a setting keeps its value only if it is listed here, and a
-word of a message stays only if this program's own source has it. Other words become pseudonyms.
+word of a message stays only if this program's own source has it. Other words become pseudonyms. The kernel's lines also
+keep what `kernel_words` lists.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 import bettercompute
+from bettercompute.cli import kernel_words
 from bettercompute.text.anonymizer import Anonymizer
 
 __all__: list[str] = []
@@ -67,6 +69,7 @@ _WORD: Final = re.compile(
     # Names are often ordinary words with hyphens between them, so such a compound counts as one word.
     r"|[A-Za-z]{2,64}(?:-[A-Za-z]{2,64})+(?![^\W_])|[^\W_]+"
 )
+_KERNEL_WORD: Final = re.compile(f"(?P<kernel>{kernel_words.PATTERN})|{_WORD.pattern}")
 # Short numbers, parts of made-up addresses, quantities and the kernel's names of devices.
 _NEUTRAL_WORD: Final = re.compile(
     r"\d{1,7}|[0-9a-f]{1,4}|0x[0-9a-f]{1,8}|\d{1,5}(m?s|[mhd]|[kmgt]i?b)|nvme[\dnp]{1,6}|en[ops]\d[\dsfnp]{0,8}"
@@ -136,7 +139,10 @@ class BundleRedactor:
         """Return a log in journalctl's `short-iso` format, filtered."""
         lines = []
         for time, host, program, message in _log_entries(text):
-            shown = self.text(message) if isinstance(message, str) else json.dumps(self.json(message))
+            if isinstance(message, str):
+                shown = self.text(message, from_kernel=program == "kernel")
+            else:
+                shown = json.dumps(self.json(message))
             lines.append(f"{time} {self.text(host)} {self.text(program)}: {shown}\n" if time else f"{shown}\n")
         return "".join(lines)
 
@@ -162,15 +168,25 @@ class BundleRedactor:
             return self._pseudonym(text)
         return text if _VENDOR_FIELD.search(path) else self._replace_unsafe_words(text)
 
-    def text(self, text: str) -> str:
+    def text(self, text: str, *, from_kernel: bool = False) -> str:
         """Return a message, filtered."""
-        return self._replace_unsafe_words(self._anonymizer.text(_USER_DATA.sub(WITHHELD, text)))
+        anonymized = self._anonymizer.text(_USER_DATA.sub(WITHHELD, text))
+        if from_kernel:
+            return _KERNEL_WORD.sub(lambda word: word[0] if _is_kernels(word) else self._filtered(word), anonymized)
+        return self._replace_unsafe_words(anonymized)
 
     def _replace_unsafe_words(self, text: str) -> str:
-        return _WORD.sub(lambda word: word[0] if word["kept"] or _is_safe(word[0]) else self._pseudonym(word[0]), text)
+        return _WORD.sub(self._filtered, text)
+
+    def _filtered(self, word: re.Match[str]) -> str:
+        return word[0] if word["kept"] or _is_safe(word[0]) else self._pseudonym(word[0])
 
     def _pseudonym(self, word: str) -> str:
         return "anon" + hashlib.blake2b(word.lower().encode(errors="replace"), key=self._key, digest_size=3).hexdigest()
+
+
+def _is_kernels(word: re.Match[str]) -> bool:
+    return bool(word["kernel"]) or word[0].lower() in kernel_words.WORDS
 
 
 def _is_safe(word: str) -> bool:
@@ -184,7 +200,9 @@ def _is_safe(word: str) -> bool:
 def _vocabulary() -> frozenset[str]:
     """Return the words of this program, of Python and of the system's errors, in lower case."""
     texts = [*map(os.strerror, errno.errorcode), *errno.errorcode.values(), *dir(builtins), *sys.stdlib_module_names]
-    texts += [path.read_text(encoding="utf-8") for path in Path(bettercompute.__file__).parent.rglob("*.py")]
+    # The kernel's words are safe only in its own lines, and a VM that is named like one must still be replaced.
+    sources = set(Path(bettercompute.__file__).parent.rglob("*.py")) - {Path(kernel_words.__file__)}
+    texts += [path.read_text(encoding="utf-8") for path in sources]
     compounds = {word for text in texts for word in re.findall(r"[a-z][a-z0-9]*(?:-[a-z]+)*", text.lower())}
     return frozenset(compounds | {word for compound in compounds for word in compound.split("-")})
 

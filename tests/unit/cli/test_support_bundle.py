@@ -71,6 +71,59 @@ def test_what_nobody_has_named_as_private_is_left_out(message, private):
     assert private not in filtered(message)
 
 
+def filtered_kernel_line(message, *, vm_name=""):
+    privacy, prefix = BundleRedactor(), PREFIX.replace("bcd[7]", "kernel")
+    privacy.add_title(vm_name)
+    privacy.learn(prefix + message)
+    return privacy.log(prefix + message).removeprefix(prefix).rstrip("\n")
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        "Out of memory: Killed process 4121 (qemu-system-x86) total-vm:17825792kB, anon-rss:16777216kB",
+        "qemu-system-x86 invoked oom-killer: gfp_mask=0x140cca(GFP_HIGHUSER_MOVABLE|__GFP_COMP), order=0",
+        "I/O error, dev sda, sector 1953525160 op 0x0:(READ) flags 0x80700 phys_seg 1 prio class 2",
+        "EXT4-fs error (device sdb1): ext4_find_entry:1683: inode #13107201: comm systemd: reading directory lblock 0",
+        "BUG: kernel NULL pointer dereference, address: 0000000000000008",
+        "WARNING: CPU: 3 PID: 1234 at arch/x86/kvm/mmu/spte.c:1234 make_spte.isra.0+0x12/0x30 [kvm]",
+        " ? asm_sysvec_apic_timer_interrupt+0x1a/0x20",
+        "Modules linked in: vhost_net irqbypass nvidia_uvm(POE) zfs(PO)",
+        "TCP: request_sock_TCP: Possible SYN flooding on port 443. Sending cookies.",
+        "hrtimer: interrupt took 12345678 ns",
+    ],
+)
+def test_the_kernels_own_words_and_quantities_stay(message):
+    assert filtered_kernel_line(message) == message
+
+
+@pytest.mark.parametrize(
+    ("message", "private"),
+    [
+        ("Out of memory: Killed process 7 (zorbatron)", "zorbatron"),
+        ("RAX: 746572636573796d RBX: ffff9a0c81e5c000", "746572636573796d"),  # a register may hold text
+        ("RAX: 746572636573796d RBX: ffff9a0c81e5c000", "9a0c81e5c000"),
+        ("RAX: 00000000cb007107", "cb007107"),  # or an IP address
+        ("usb 1-1: reset of 1324021056789 failed", "1324021056789"),
+        ("audit: name=/home/zorbatron/main.c:12", "zorbatron"),
+        ("CIFS: cannot reach flooding.example.com", "flooding"),
+        ("device flooding-blue entered promiscuous mode", "flooding"),
+        ("bad sector 203.0.113.7", "203.0.113"),
+        ("Modules linked in: tun, at zorbatron.example.com", "zorbatron"),
+        (" bpf_prog_6deef7357e7b4530_zorbatron+0x1a/0x20", "zorbatron"),
+        ("device hrtimer is down", "hrtimer"),  # the VM's name
+        ("hrtimer+0x1a/0x20", "hrtimer"),
+    ],
+)
+def test_what_is_private_in_a_kernel_line_is_left_out(message, private):
+    assert private not in filtered_kernel_line(message, vm_name="hrtimer")
+
+
+def test_the_kernels_words_are_safe_only_in_its_lines():
+    assert "flooding" not in filtered("no instance flooding")
+    assert "1953525160" not in filtered("sector 1953525160")
+
+
 @pytest.mark.parametrize("seed", range(5))
 def test_a_random_secret_is_left_out_wherever_it_stands(seed):
     chance = random.Random(seed)
@@ -79,6 +132,7 @@ def test_a_random_secret_is_left_out_wherever_it_stands(seed):
         before, after = (chance.choice(" '\"=:/@(\\\t{é") for _ in range(2))
         text = f"failed{before}{secret}{after}"
         assert secret not in filtered(text, json.dumps({"why": text, secret: [secret]}))
+        assert secret not in filtered_kernel_line(text)
 
 
 def test_a_setting_has_its_value_only_if_that_is_known_to_be_safe():
