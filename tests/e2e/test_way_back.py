@@ -3,6 +3,7 @@
 import asyncio
 import io
 import json
+import socket
 import tarfile
 
 import pytest
@@ -88,3 +89,24 @@ async def test_an_upgrade_begins_again_if_bcd_was_killed_before_the_switch(host,
     assert not session.hello.done_results
     host.upgrade(session, release, "c1")
     assert (await ended(await host.session("9.0.0"), "c1")).state == SUCCEEDED
+
+
+async def test_each_switch_of_release_extends_the_watchdog_until_the_next_ping(idle_host, monkeypatch):
+    """An upgrade by the installed `bcd`, and then one by a guarded release to a release that does not start."""
+    host, heard = idle_host, []
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.bind(b"")
+        monkeypatch.setenv("NOTIFY_SOCKET", "@" + manager.getsockname()[1:].decode())
+        monkeypatch.setenv("WATCHDOG_USEC", "600000000")  # each process pings only once
+        loop = asyncio.get_running_loop()
+        loop.add_reader(manager, lambda: heard.append(manager.recv(4096).decode()))
+        try:
+            host.supervisor.start()
+            session = await upgraded(host)
+            host.upgrade(session, make_release("9.1.0", KEY, script='[ "$1" != node ] || exit 2'), "c2")
+            assert (await ended(await host.session("9.0.0"), "c2")).reason == "rolled-back"
+        finally:
+            loop.remove_reader(manager)
+    ping, extension = "WATCHDOG=1", "EXTEND_TIMEOUT_USEC=180000000"
+    about_watchdog = [message for message in heard if not message.startswith(("STATUS=", "READY="))]
+    assert about_watchdog == [ping, extension, ping, extension, ping]

@@ -129,6 +129,7 @@ def node(options: argparse.Namespace) -> int:
 
     switches_release = asyncio.run(run_agent())
     if switches_release:
+        parts.notifier.switching_release()
         launcher.restart(started)
     return 0
 

@@ -16,6 +16,8 @@ _WATCHDOG_SHARE = 0.5
 _EXTEND_EVERY_S = 30.0
 # Long enough for the steps of the start that follow.
 _EXTENSION_US = 600_000_000
+# Enough for an overloaded host. It is also how long a release that hangs keeps the node offline at its first start.
+_SWITCH_US = 180_000_000
 
 
 class SystemdNotifier:
@@ -50,6 +52,14 @@ class SystemdNotifier:
         finally:
             done.set()
             thread.join()
+
+    def switching_release(self) -> None:
+        """Give the next release time to start, because the watchdog keeps running across `exec`.
+
+        Its first `alive` ends the extension. A timeout set with WATCHDOG_USEC= would stay, as older releases do not
+        reset it.
+        """
+        self._send(f"EXTEND_TIMEOUT_USEC={_SWITCH_US}")
 
     def reloading(self, monotonic_us: int) -> None:
         """The configuration is being read again; `ready` follows."""
