@@ -152,3 +152,11 @@ async def test_fifty_simultaneous_orders_through_two_api_processes_fill_a_quota_
         assert len(admin.get("/v1/instances")["items"]) == 10
     finally:
         site.stop()
+
+
+def test_a_change_of_plan_prints_the_new_size(stack):
+    stack.run("instances", "create", "grows", "--image", "demo", "--plan", "small", "--wait")
+    changed = stack.run("instances", "set", "grows", "--plan", "large", "--restart", "--wait")
+    assert "grows has 2 vCPUs, 2 GiB of memory and " in changed.stderr
+    assert "vCPU" not in stack.run("instances", "set", "grows", "--no-protected").stderr
+    stack.run("instances", "delete", "grows", "--yes", "--wait")

@@ -704,7 +704,11 @@ def _send_change(client: ApiClient, name: str, *, request: dict[str, Any], why: 
 
 
 def _note_effects(changed: dict[str, Any], request: dict[str, Any]) -> None:
-    """Print the new volumes and backup plan, and the steps that remain to be done in the guest."""
+    """Print the new size, volumes and backup plan, and the steps that remain to be done in the guest."""
+    if request.keys() & {"plan", "vcpus", "memory_bytes", "disk_bytes"}:
+        vcpus = output.pluralize(changed["vcpus"], "vCPU")
+        memory, disk = format_size(changed["memory_bytes"]), format_size(changed["disk_bytes"])
+        output.note(f"{changed['name']} has {vcpus}, {memory} of memory and {disk} of disk")
     if request.keys() & {"add_volumes", "grow_volumes", "remove_volumes"}:
         listed = ", ".join(
             f"{volume['volume_id']} ({format_size(volume['size_bytes'])})" for volume in changed["volumes"]
