@@ -24,7 +24,7 @@ from bettercompute.cli.config_file import ConfigFile
 from bettercompute.cli.confirmation import Yes
 from bettercompute.cli.host_choices import read_option_file
 from bettercompute.cli.options import Json
-from bettercompute.cli.restore_report import has_same_settings, print_restored
+from bettercompute.cli.restore_report import has_same_settings, print_next_step, print_restored
 from bettercompute.cli.signals import interrupt_by_signals
 from bettercompute.cli.times import parse_past
 from bettercompute.errors import Refused
@@ -361,7 +361,7 @@ def restore(
         restored = output.run(
             lambda: restoring.restore(server_config, job, failed_ms=failed_ms, replace=replace, now_ms=now_ms)
         )
-    print_restored(restored, config, json=json, is_latest=until is None)
+    print_restored(restored, json=json, is_latest=until is None)
     old_config_file = server_config.state_path / restoring.SAVED_CONFIGURATION
     if old_config_file.exists() and not has_same_settings(old_config_file, config):
         output.note(f"the old server had another configuration, which is in {old_config_file}")
@@ -372,6 +372,8 @@ def restore(
                 output.note(f"warning: its state_dir or pki.dir is not where this restore has put the data: {fix}")
     if output.run(lambda: settings.read(server_config)) is None:
         output.note("the continuous backup is off here: unless this is a drill, run `db continuous enable` again")
+    if not json:
+        print_next_step(config)
 
 
 def _retrying_target(target: str, *, region: str, login_file: Path | None) -> Target:

@@ -14,7 +14,7 @@ from bettercompute.cli import continuous_backup, output
 from bettercompute.cli.config_file import ConfigFile
 from bettercompute.cli.hardware import describe_bytes
 from bettercompute.cli.options import Json
-from bettercompute.cli.restore_report import print_recovery_notes, print_restored
+from bettercompute.cli.restore_report import print_next_step, print_recovery_notes, print_restored
 from bettercompute.cli.service_environment import adopt_database_variables
 from bettercompute.cli.signals import interrupt_by_signals
 
@@ -182,7 +182,9 @@ def restore(
     restored = output.run(restore_or_warn)
     if restored.was_continuous and output.run(lambda: settings.record_off_after_restore(load(config))):
         output.note("the continuous backup is off: turn it on again with `db continuous enable TARGET`")
-    print_restored(restored, config, json=json)
+    print_restored(restored, json=json)
+    if not json:
+        print_next_step(config)
 
 
 @app.command("mark-restored")
@@ -198,7 +200,8 @@ def mark_restored(config: ConfigFile = None, json: Json = False) -> None:
         output.print_json({"database": database_label, "waiting": dict(held_work)})
         return
     output.console.print(f"marked {database_label} as restored", markup=False)
-    print_recovery_notes(held_work, config)
+    print_recovery_notes(held_work)
+    print_next_step(config)
 
 
 def with_dsn(config_path: Path | None, work: Callable[[str], Awaitable[T]], *, make: bool = False) -> tuple[str, T]:

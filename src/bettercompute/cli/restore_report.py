@@ -34,7 +34,7 @@ def _without_empty_tables(table: Mapping[str, object]) -> dict[str, object]:
     return {key: value for key, value in cleaned.items() if value != {}}
 
 
-def print_restored(restored: RestoreResult, config: Path | None, *, json: bool, is_latest: bool = False) -> None:
+def print_restored(restored: RestoreResult, *, json: bool, is_latest: bool = False) -> None:
     """Print the result of a restore. `is_latest` means that a continuous backup was replayed to its end."""
     old_key_folder = restored.replaced_keys
     if previous := restored.replaced_database:
@@ -65,13 +65,12 @@ def print_restored(restored: RestoreResult, config: Path | None, *, json: bool, 
         output.note(f"the previous keys are in {old_key_folder}")
     if is_latest:
         output.note("changes after that time may be lost; sales resume by themselves when the hosts have reported")
-        _note_next(config)
     else:
-        print_recovery_notes(restored.waiting, config)
+        print_recovery_notes(restored.waiting)
 
 
-def print_recovery_notes(waiting: Mapping[str, int], config: Path | None) -> None:
-    """Say what a restore has lost, and what comes next.
+def print_recovery_notes(waiting: Mapping[str, int]) -> None:
+    """Say what a restore has lost.
 
     `waiting` counts, by kind, the work that was unfinished in the backup and now waits for an operator's decision.
     """
@@ -79,8 +78,8 @@ def print_recovery_notes(waiting: Mapping[str, int], config: Path | None) -> Non
     if waiting:
         output.note(f"open work waits: {', '.join(output.pluralize(count, kind) for kind, count in waiting.items())}")
     output.note("no machine counts as free until you confirm its customer")
-    _note_next(config)
 
 
-def _note_next(config: Path | None) -> None:
+def print_next_step(config: Path | None) -> None:
+    """Say how to go on. Call it last, because the other notes may need action before the control plane starts."""
     output.note(f"Next: {serve_command(config)}, and then better-compute recovery list")

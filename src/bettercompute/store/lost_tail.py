@@ -93,7 +93,8 @@ async def detect_and_set_holds(
             await recovery.mark(transaction)  # sets all holds of a restore
             await recovery.end_all_sessions(transaction)
         elif recovered or is_new_timeline:
-            _log.warning("the database is on a new timeline: see `better-compute recovery list`")
+            if not recovered:  # the command that restores says so itself
+                _log.warning("the database is on a new timeline: see `better-compute recovery list`")
             since_ms = identity["known_until_ms"]  # the last run of a worker that the database still records
             lost = LostTime(since_ms, max(since_ms, failed_ms or identity["now_ms"]))
             # After a replay, no process can confirm that nothing was lost: a backup always lags, and its restore stops
