@@ -90,7 +90,7 @@ class ConfirmedTopic(Model):
 @router.get("")
 async def show_recovery(context: Context, _: callers.Admin) -> RecoveryShape:
     """List what a person must decide after a restore of the database, with the commands for each."""
-    found = await recovery.decisions(context.database, at_most=recovery.LISTED_MAX + 1)
+    found = await recovery.decisions(context.database, at_most=recovery.LISTED_MAX + 1, configured=context.backup_store)
     listed = [
         RecoveryDecision.model_validate(decision, from_attributes=True) for decision in found[: recovery.LISTED_MAX]
     ]

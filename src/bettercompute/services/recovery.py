@@ -13,12 +13,13 @@ decisions of one kind.
 from __future__ import annotations
 
 import shlex
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import groupby
 from typing import Final
 
 from bettercompute.billing.meters import Kind
 from bettercompute.models.times import rfc3339
+from bettercompute.object_storage import Store
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.services import network_claims
 from bettercompute.services.context import ServiceContext
@@ -64,17 +65,10 @@ _CANCEL: Final = {
     "move": "instances move {0} --cancel",
     "drain": "capacity enable {0}",
 }
-_BACKUPS: Final = (
-    "Backup plans remove nothing until you confirm, so first publish the templates of that time again. Backups of that "
-    "time in storage with a shared password stay forgotten: warn customers who made a server from one that Terraform's "
-    "`most_recent` would rebuild it from an older image."
-)
 _TOPIC_TEXTS: Final = {
-    Topic.CHANGES: "Revocations, locks, pauses of dispatch, approvers, tokens, secrets, labels and specs are as they "
-    "were at the backup. Repeat what was changed since, and the revocations first. Listed backups of "
-    "instances may have been removed since: back the instances up again. So may customers, plans, prices, credits "
-    "and suspensions have changed. The ledger closes no day until you confirm: first wait for the hosts, scan "
-    f"the backup storage, and settle the entries `plan`, `adopted` and `cost` below. {_BACKUPS}",
+    Topic.CHANGES: "Repeat the changes of that time: revocations first, then locks, pauses of dispatch, approvers, "
+    "tokens, secrets, labels, specs, backup storage, customers, suspensions, plans, prices and credits. "
+    "The ledger closes no day until you confirm.",
     Topic.ADDRESSES: "Instances made since the backup have public addresses that only their hosts know. Join and "
     "enable the hosts that were added since.",
     Topic.BOOKINGS: "Bookings made since the backup are gone unless they had begun. Make them again from your own "
@@ -87,6 +81,8 @@ _TOPIC_TEXTS: Final = {
     "of prices with `better-compute prices set --since TIME`. Compare the ledger with your shop's records, and book "
     "each difference with `better-compute ledger credit`.",
 }
+# The kinds of entries that change bills. After `recovery confirm changes` days are closed, and then take only credits.
+_BILLING_KINDS: Final = ("plan", "adopted", "cost")
 # The billed resources whose removal no host would report. Each value is (noun, command that removes the resource).
 _REMOVABLE: Final[dict[str, tuple[str, str]]] = {
     Kind.NETWORK: ("private network", "networks remove {name} --private --owner {owner}"),
@@ -114,8 +110,8 @@ class Decision:
     choices: tuple[Choice, ...]
 
 
-async def decisions(queries: Queries, *, at_most: int = LISTED_MAX) -> list[Decision]:
-    """Return what is left to decide, in the order in which to do it."""
+async def decisions(queries: Queries, *, at_most: int = LISTED_MAX, configured: Store | None = None) -> list[Decision]:
+    """Return what is left to decide, in the order in which to do it. `configured` is the configuration's storage."""
     topics = await recovery.doubts(queries)
     lost_period = await lost_time.get(queries)
     holds = await lost_tail.get_active_holds(queries)
@@ -157,7 +153,13 @@ async def decisions(queries: Queries, *, at_most: int = LISTED_MAX) -> list[Deci
         found += [
             _about_cost(cost, lost_period) for cost in await lost_time.list_restored_costs(queries, at_most=at_most)
         ]
-    return found[:at_most]
+    kinds = {decision.kind for decision in found}
+    return [
+        replace(decision, text=" ".join([decision.text, *await _steps_before_confirming(queries, kinds, configured)]))
+        if (decision.kind, decision.id) == ("topic", Topic.CHANGES)
+        else decision
+        for decision in found[:at_most]
+    ]
 
 
 async def resume(
@@ -277,8 +279,8 @@ async def check_gpus(queries: Queries, *, is_admin: bool) -> None:
 
 async def _about_topic(queries: Queries, topic: Topic, lost: LostTime | None) -> Decision:
     text = _TOPIC_TEXTS[topic]
-    if topic is Topic.CHANGES and lost is not None:
-        text = f"The database has lost the time {format_span(lost)}. {text}"
+    if topic is Topic.CHANGES:
+        text = f"The database has lost the time {format_span(lost) if lost else 'since its backup'}. {text}"
     if topic is Topic.LEDGER and lost is not None:
         text = f"The database has lost the time {format_span(lost)}. {text}"
         if reclosed_days := days.find_days_due_in_lost_time(await ledger.state(queries), lost):
@@ -292,15 +294,34 @@ async def _about_topic(queries: Queries, topic: Topic, lost: LostTime | None) ->
 def _about_failover(tail: LostTime) -> Decision:
     text = (
         f"The database was recovered or has failed over, and may lack changes made {format_span(tail)}. "
-        "Hosts report their instances by themselves. Repeat any other change of that time: revocations first, then "
-        "cancellations, customers, prices, credits, limits, bookings and rentals. Let panels read their lists again. "
-        "A synchronous standby has lost nothing. Until you confirm, the ledger closes no day, and no spending limit or "
-        "traffic allowance takes effect. First settle any entries `plan`, `adopted` and `cost` below. "
-        f"No sale waits for this. Run `better-compute stores scan` for each backup storage. {_BACKUPS}"
+        "Hosts report their instances by themselves, and a synchronous standby has lost nothing. "
+        "Repeat any other change of that time: revocations first, then cancellations, customers, prices, credits, "
+        "limits, bookings and rentals. Let panels read their lists again. Until you confirm, sales go on, but the "
+        "ledger closes no day, and no spending limit or traffic allowance takes effect."
     )
     return Decision(
         kind="topic", id=Topic.CHANGES, text=text, choices=_choices({"when done": "recovery confirm changes"})
     )
+
+
+async def _steps_before_confirming(queries: Queries, listed_kinds: set[str], configured: Store | None) -> list[str]:
+    """Return a sentence for each step before `recovery confirm changes` that applies to this installation now."""
+    steps = []
+    if await recovery.has_unreported_host(queries):
+        steps.append("First wait for the hosts, whose reports may add entries.")
+    if kinds := [f"`{kind}`" for kind in _BILLING_KINDS if kind in listed_kinds]:
+        steps.append(f"Settle the entries {', '.join(kinds)} below before you confirm.")
+    storages = await stores.every(queries, configured=configured)
+    if any(storage.is_signed for storage in storages):
+        steps.append("Run `better-compute stores scan` for each backup storage.")
+    if storages:
+        steps.append("Publish the templates of that time again, because backup plans remove backups once you confirm.")
+    if not all(storage.is_signed for storage in storages):
+        steps.append(
+            "Storage with a shared password cannot be scanned, so back its VMs up again, and warn customers that "
+            "Terraform's `most_recent` may pick an older image."
+        )
+    return steps
 
 
 def _about_noticed_rollback(evidence: list[str]) -> Decision:

@@ -9,11 +9,12 @@ import pytest
 
 from bettercompute.controllers.lost_tail import LostCommitsController
 from bettercompute.errors import Refused
+from bettercompute.object_storage import Store, StoreKind
 from bettercompute.services.doctor.database import check_recovery as doctor
 from bettercompute.services.doctor.finding import Level
 from bettercompute.services.ledger.lost_time import format_span
 from bettercompute.services.network import networks
-from bettercompute.store import controller_runs, lost_tail, nodes, recovery
+from bettercompute.store import controller_runs, lost_tail, nodes, recovery, stores
 from tests.instances.made_up_hosts import add_host
 from tests.instances.shop_restores import fail_over
 
@@ -150,3 +151,30 @@ async def test_a_failover_lifts_nothing_that_a_restore_has_left_to_a_person(cont
     await recovery.mark(database)
     await fail_over(database)
     assert not await sells(context)
+
+
+@pytest.mark.parametrize("is_failover", [False, True])
+async def test_the_topic_changes_speaks_only_of_what_is_there(bettercompute, clients, database, is_failover):
+    async def text():
+        listed = (await clients["admin"].get("/v1/recovery")).json()["decisions"]
+        return next(one["text"] for one in listed if one["id"] == "changes")
+
+    await (fail_over(database, span_s=30) if is_failover else recovery.mark(database))
+    assert len((await text()).split(". ")) <= 5
+    assert not re.search("`|scan|Terraform|wait for the hosts", await text())
+    await stores.insert(database, Store(name="s3", url="https://s3.invalid/b", kind=StoreKind.S3))
+    assert ("stores scan" in await text(), "Terraform" in await text()) == (True, False)
+    await stores.insert(database, Store(name="nas", url="https://nas.invalid/b"))
+    assert "Terraform" in await text()
+
+
+async def test_the_topic_changes_names_what_to_settle_first(bettercompute, clients, database):
+    bettercompute = partial(bettercompute, token="secret-admin")
+    await add_host(database, "h1")
+    await bettercompute("customers", "add", "acme", "--quota", "networks=1")
+    await bettercompute("networks", "add", "lan", "--private", "--range", "10.5.0.0/24", "--owner", "acme")
+    await recovery.mark(database)
+    listed = (await clients["admin"].get("/v1/recovery")).json()["decisions"]
+    [text] = [one["text"] for one in listed if one["id"] == "changes"]
+    assert "the entries `cost` below" in text
+    assert "wait for the hosts" in text
