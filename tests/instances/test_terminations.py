@@ -314,6 +314,27 @@ async def test_the_spending_limit_does_not_keep_expired_backups_on_the_bill(shop
     assert not await is_kept(shop, backup)
 
 
+@pytest.mark.parametrize(
+    ("calls", "is_terminated"),
+    [
+        ("admin suspend", False),
+        ("web suspend", False),
+        ("admin terminate", True),
+        ("web terminate", True),
+        ("web terminate, admin suspend", True),
+        ("admin terminate, web suspend", True),
+        ("web terminate, admin resume", False),
+        ("web terminate, admin resume, admin suspend", False),
+        ("web suspend, admin terminate, admin resume", False),
+    ],
+)
+async def test_staff_and_the_customer_can_tell_a_termination_from_a_suspension(shop, account, calls, is_terminated):
+    for who, verb in map(str.split, calls.split(", ")):
+        await shop.ask("POST", f"{PATH}/{verb}", {}, who=who)
+    assert (await shop.ask("GET", PATH))["terminated"] is is_terminated
+    assert (await shop.ask("GET", "me", who="own"))["terminated"] is is_terminated
+
+
 @pytest.mark.long
 async def test_no_order_of_calls_leaves_a_reopened_account_with_expiring_backups(shop, account):
     """It makes each call in each state that the calls can reach."""

@@ -319,6 +319,7 @@ async def _shapes(queries: Queries, found: Sequence[Customer], caller: Principal
                 spending_limit=None if customer.spending_limit is None else exact(customer.spending_limit),
                 suspend_at_limit=customer.suspend_at_limit,
                 spending_percent=customer.spending_percent,
+                terminated=customer.is_terminated,
                 terminating=running_termination is not None,
                 termination_message=termination_message if caller.is_staff else "",
                 warnings=warnings,

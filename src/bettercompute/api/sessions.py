@@ -82,6 +82,7 @@ async def get_me(
         owner_title=customer.title if customer and customer.name == caller.owner else "",
         self_service=caller.self_service,
         suspended=caller.suspended,
+        terminated=caller.suspended and customer is not None and customer.is_terminated,
         may_delete=caller.may_delete,
         person=caller.person,
         display_name=display_name,

@@ -183,6 +183,8 @@ class MeShape(Model):
     """That customer may order, and sees its account and cost."""
     suspended: bool = False
     """That customer is suspended. It can only read, revoke its tokens and end its bookings."""
+    terminated: bool = False
+    """That customer is suspended because its account was terminated."""
     may_delete: bool = False
     """That customer is suspended only because of its spending limit, so it can also delete what it pays for."""
     person: str = ""

@@ -139,6 +139,8 @@ class CustomerShape(Model):
     """It is suspended when it reaches `spending_limit`."""
     spending_percent: int = 0
     """The threshold of `spending_limit` that this month has reached: 0, 80 or 100. At 100 it can order nothing more."""
+    terminated: bool = False
+    """It was terminated, and has not been reopened. Its `state` is `suspended`."""
     terminating: bool = False
     """It was terminated, and still holds something besides backups."""
     termination_message: str = ""

@@ -165,7 +165,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
 async def _suspend(asker: Asker, transaction: Transaction, name: str) -> None:
     is_shop = asker.owner_prefix is not None
     # `TERMINATOR` marks a termination by staff. Unlike a mere suspension, it lets the account's backups expire.
-    asked_by = asker.name if is_shop else accounts.TERMINATOR + asker.name
+    asked_by = asker.name if is_shop else customers.TERMINATOR + asker.name
     await accounts.suspend(
         asker.context, transaction, name, why=asker.why or _WHY, asked_by=asked_by, is_shop=is_shop, terminates=True
     )

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import date
 from enum import StrEnum
-from typing import Any
+from typing import Any, Final
 
 from bettercompute.billing.booking_limits import BookingLimits
 from bettercompute.billing.loopholes import Terms
@@ -43,6 +43,9 @@ __all__ = [
     "unsettled",
     "was_counted",
 ]
+
+TERMINATOR: Final = "termination/"
+"""The prefix of the actor's name when staff terminate an account. Unlike a suspension, this lets its backups expire."""
 
 
 class CustomerState(StrEnum):
@@ -96,6 +99,12 @@ class Customer:
     def is_suspended_by_limit(self) -> bool:
         """Return whether only its spending limit keeps it suspended."""
         return (self.state, self.state_by) == (CustomerState.SUSPENDED, SUSPENDER)
+
+    @property
+    def is_terminated(self) -> bool:
+        """Return whether a termination, by the provider or by its shop, keeps it suspended."""
+        is_by_shop = self.shop_terminated and bool(self.shop_suspender)
+        return self.state is CustomerState.SUSPENDED and (is_by_shop or self.state_by.startswith(TERMINATOR))
 
     @property
     def is_at_limit(self) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from operator import itemgetter
 from typing import Annotated, Any
 
 import typer
@@ -131,6 +132,8 @@ def list_customers(api: Api = None, json: Json = False, wide: Wide = False, csv:
     if json:
         output.print_json_lines(found)
         return
+    # Programs know only the API's states.
+    state_of = _state_for_people if output.on_terminal() and not csv else itemgetter("state")
     counts = ("instances", "vcpus", "memory_bytes", "gpus")
     output.print_table(
         [
@@ -146,7 +149,7 @@ def list_customers(api: Api = None, json: Json = False, wide: Wide = False, csv:
         (
             [
                 customer["name"],
-                customer["state"],
+                state_of(customer),
                 *(_quota_usage(customer, name) for name in counts),
                 customer["machines"],
                 ledger.number(customer["booked_amount"]),
@@ -382,6 +385,19 @@ def _spending_limit(customer: Mapping[str, Any]) -> str | None:
     return f"{customer['spending_limit']} {customer['currency']} a month{action}{reached}"
 
 
+def _state_for_people(customer: Mapping[str, Any]) -> str:
+    """The API has no state of its own for a terminated account, and calls it suspended."""
+    if customer.get("terminating"):
+        return "terminating"
+    return "terminated" if customer.get("terminated") else str(customer["state"])
+
+
+def _describe_state(customer: Mapping[str, Any]) -> str:
+    state, since = _state_for_people(customer), dated(customer["state_since"])
+    # `state_since` is when the suspension began, which may be long before the termination.
+    return f"{state} since {since}" if state == customer["state"] else f"{state}, read-only since {since}"
+
+
 def _show(customer: Mapping[str, Any], *, json: bool) -> None:
     if json:
         output.print_json(customer)
@@ -391,7 +407,7 @@ def _show(customer: Mapping[str, Any], *, json: bool) -> None:
         {
             "name": customer["name"],
             "title": customer.get("title"),
-            "state": f"{customer['state']} since {dated(customer['state_since'])}",
+            "state": _describe_state(customer),
             "why": output.one_line(customer["why"]),
             "shop's client": output.one_line(customer.get("shop_client", "")),
             "terminating": customer.get("termination_message"),

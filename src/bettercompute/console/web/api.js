@@ -3,7 +3,7 @@
 import { Freshness } from "./freshness.js";
 
 /** The answer of `GET /v1/me`. `may_delete`: only its spending limit has suspended the customer.
- * @typedef {{name: string, role: string, login: string, labels: Record<string, string> | null, session_id: string | null, expires_at: string | null, node_link: string, self_service?: boolean, suspended?: boolean, may_delete?: boolean, owner?: string, owner_title?: string, person?: string | null, display_name?: string, openstack?: boolean, public_url?: string, portal_token_days?: number}} Me */
+ * @typedef {{name: string, role: string, login: string, labels: Record<string, string> | null, session_id: string | null, expires_at: string | null, node_link: string, self_service?: boolean, suspended?: boolean, terminated?: boolean, may_delete?: boolean, owner?: string, owner_title?: string, person?: string | null, display_name?: string, openstack?: boolean, public_url?: string, portal_token_days?: number}} Me */
 
 export const CONSOLE = "/console/", PORTAL = "/portal/";
 /** Which of the two this page belongs to. */

@@ -48,9 +48,15 @@ const shopWarnings = ({ warnings }) =>
     h("p", null, `${capitalized(text.replace("`customers resume`", "Resume"))}.`)
   );
 
+/** @param {Values} account */
+function suspensionHeading({ terminated, terminating, state_since }) {
+  if (terminating) return "The account is being terminated.";
+  return terminated ? "The account is terminated." : `Suspended since ${clock(state_since)}.`;
+}
+
 /** What restricts an account, above all its tabs. @param {Values} account */
 export function stateNotices(account) {
-  const { state, state_since, why, not_off, terminating, shop_terminated, spending_percent } = account;
+  const { state, why, not_off, terminating, shop_terminated, spending_percent } = account;
   const closeAccountLink = urlParam("tab") !== "close-account" &&
     tabLink(terminating ? "Show the progress" : "Close the account", "close-account", "button");
   const instances = not_off.length > 0 ? readOwned("instances", account.name).value ?? [] : [];
@@ -61,7 +67,7 @@ export function stateNotices(account) {
       state === "suspended" && h(
         "p",
         null,
-        h("b", null, terminating ? "The account is being terminated." : `Suspended since ${clock(state_since)}.`),
+        h("b", null, suspensionHeading(account)),
         why && ` Reason: ${why}`,
       ),
       shopWarnings(account),
@@ -143,7 +149,7 @@ export function closingView(account) {
         "2. Terminate",
         "Deletes its VMs, volumes, networks, IP addresses and images, ends its bookings, and wipes its dedicated servers. " +
           "Their billing ends. Backups are kept for some days, and a storage pool keeps deleted disks for one day. " +
-          "The account remains, suspended.",
+          "The account remains, read-only.",
         terminating && badge("busy", "In progress"),
         !terminating && backups_expire_at && badge("plain", `Next backups expire ${clock(backups_expire_at)}`),
         !terminating && isSuspended && holdings?.length === 0 ? badge("good", "Done") : buttonIfAllowed(
@@ -260,7 +266,7 @@ function terminationDialog(account) {
         "p",
         null,
         h("b", null, "Its VMs, volumes, networks, IP addresses and images are deleted."),
-        " Its bookings end, and its dedicated servers are wiped. The account remains, suspended.",
+        " Its bookings end, and its dedicated servers are wiped. The account remains, read-only.",
       ),
       protectedVmsOf(name).length > 0 && notice(
         "warn",

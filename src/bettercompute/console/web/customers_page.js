@@ -64,9 +64,10 @@ const customerTable = (accounts) =>
   }, { numbers: ["Instances", "Memory", "GPUs", "Servers", COST_HEADING] });
 
 /** "Active" only if nothing restricts the account. @param {Values} account */
-function statusOf({ state, terminating, shop_terminated, spending_percent, not_off }) {
+function statusOf({ state, terminated, terminating, shop_terminated, spending_percent, not_off }) {
   const badges = [
-    terminating ? badge("busy", "Terminating") : state !== "active" && stateBadge(state),
+    terminating ? badge("busy", "Terminating") : state !== "active" && !terminated && stateBadge(state),
+    terminated && !shop_terminated && !terminating && badge("plain", "Terminated"),
     shop_terminated && !terminating && badge("warn", "Terminated in the shop"),
     not_off.length > 0 && badge("warn", "VMs may still run"),
     spending_percent >= 100 && badge("bad", "Limit reached"),

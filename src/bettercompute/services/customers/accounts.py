@@ -28,7 +28,7 @@ from bettercompute.services.customers import catalog
 from bettercompute.store import api_tokens as stored_tokens
 from bettercompute.store import catalog as stored_catalog
 from bettercompute.store import customers, firewalls, routers, shop_orders, spread_groups
-from bettercompute.store.customers import Customer, CustomerState
+from bettercompute.store.customers import TERMINATOR, Customer, CustomerState
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.text.quoting import shown
 from bettercompute.vms.entries import check_owner
@@ -37,8 +37,6 @@ from bettercompute.vms.labels import TitleAndLabels
 __all__ = ["add", "find", "remove", "set_suspended", "update"]
 
 _VERBS: Final = {"added": "add", "changed": "set", "suspended": "suspend", "resumed": "resume", "removed": "remove"}
-TERMINATOR: Final = "termination/"
-"""The prefix of the actor's name when staff terminate an account. Unlike a suspension, this lets its backups expire."""
 _AT_LIMIT: Final = "it has reached its spending limit"
 # The provider's suspension holds backups beyond their expiry. After it, people get this long to restore them or to
 # reopen the account.

@@ -75,8 +75,8 @@ function paint() {
         h(
           "p",
           null,
-          "Your account is suspended, so you cannot order or change anything. ",
-          suspensionHelp(Boolean(brand.shop_url)),
+          `Your account is ${me.terminated ? "terminated" : "suspended"}, so you cannot order or change anything. `,
+          suspensionHelp(Boolean(brand.shop_url) && !me.terminated),
         ),
       limitBanner(),
       isLate && !signedIn.hasEnded && h("p", null, "There is no connection, so this page may be out of date."),
