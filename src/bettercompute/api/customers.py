@@ -323,6 +323,7 @@ async def _shapes(queries: Queries, found: Sequence[Customer], caller: Principal
                 terminating=running_termination is not None,
                 termination_message=termination_message if caller.is_staff else "",
                 warnings=warnings,
+                has_shop=bool(customer.reference) or customer.name.startswith(shop_prefixes),
                 # The shop's id of the client who has this account, and whether the shop has terminated the account.
                 shop_client=customer.shop_client,
                 shop_terminated=customer.shop_terminated,

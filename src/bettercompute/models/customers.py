@@ -145,6 +145,8 @@ class CustomerShape(Model):
     """It was terminated, and still holds something besides backups."""
     termination_message: str = ""
     """What that termination waits for. Only the provider's tokens get it."""
+    has_shop: bool = False
+    """A shop has sold this account, or a shop's token reaches it."""
     shop_client: str = ""
     """The shop's id of the client who has this account. May be empty."""
     shop_terminated: bool = False

@@ -25,3 +25,12 @@ async def test_people_read_terminated_and_programs_still_read_suspended(run, mon
     assert "acme,suspended" in (await run("customers", "list", "--csv")).stdout
     assert "terminated" in (await run("customers", "list")).stdout
     assert "terminated" not in (await run("customers", "resume", "acme")).stdout
+
+
+async def test_a_credit_mentions_a_shop_only_to_its_customers(run):
+    await run("api-tokens", "create", "web", "--role", "shop", "--customer-prefix", "web-")
+    for name, has_shop in (("acme", False), ("web-7", True)):
+        await run("customers", "add", name)
+        done = await run("ledger", "credit", name, "1", "--why", "outage")
+        assert (done.exit_code, "shop" in done.stderr) == (0, has_shop)
+    assert "has never had anything" in (await run("ledger", "credit", "nobody", "1", "--why", "outage")).stderr

@@ -13,13 +13,14 @@ from typing import Annotated, Any, Final
 import typer
 
 from bettercompute.cli import output
-from bettercompute.cli.client import ApiClient
+from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.customers.outages import outages
 from bettercompute.cli.instances.options import NoWait, drop_unset_fields
 from bettercompute.cli.instances.usage import parse_day
 from bettercompute.cli.options import Api, Csv, Json, Wide
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import past_time, relative
+from bettercompute.errors import Refused
 from bettercompute.text.quantities import format_size, format_traffic
 
 __all__ = ["app", "number"]
@@ -121,12 +122,22 @@ def credit(
       better-compute ledger credit acme 2.50 --why 'outage on 3 January'
     """
     request = {"owner": customer, "amount": amount, "why": why, "charge": charge}
-    line = ApiClient.from_environment(api).post("/v1/ledger/credits", request)
+    client = ApiClient.from_environment(api)
+    has_shop = not json and _has_shop(client, customer)  # first, so that no failure follows a credit that was booked
+    line = client.post("/v1/ledger/credits", request)
     if json:
         output.print_json(line)
     else:
         output.console.print(f"{line['owner']}: {line['amount']} {line['currency']} on {line['day']}")
+    if has_shop:
         output.note("no shop's module reports this line: if a shop invoices this customer, enter it there too")
+
+
+def _has_shop(client: ApiClient, name: str) -> bool:
+    try:
+        return bool(client.get(path_of("customers", name)).get("has_shop", True))  # older releases do not say
+    except Refused:  # an owner can be credited without an account, but a shop's customer has one
+        return False
 
 
 @app.command()

@@ -204,7 +204,7 @@ export function creditDialog(account, why = "", about = null) {
       checkbox("Charge the amount instead, such as a setup fee", values, "charge"),
       quiet(
         "It appears in this month's bill, and cannot be edited: correct a credit with a charge. ",
-        "No shop invoices it, so enter it in your shop too.",
+        account.has_shop && "No shop invoices it, so enter it in your shop too.",
       ),
     ],
     isReady: () => Boolean(values.amount.trim() && values.why.trim()),
