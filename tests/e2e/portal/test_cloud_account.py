@@ -70,4 +70,4 @@ def test_staff_set_a_limit_that_the_customer_sees_and_terminate_the_account(stac
     stack.run("customers", "terminate", customer.name, "--yes", "--wait")
     assert stack.client.get(f"/v1/customers/{customer.name}")["held"]["instances"] == 0
     expect(main).to_contain_text("The account is terminated.")
-    expect(customer.sign_in(page).locator(".banners p")).to_contain_text("Your account is terminated")
+    expect(customer.sign_in(page).locator(".banners")).to_contain_text("Your account is terminated")

@@ -105,7 +105,7 @@ def test_the_kernels_own_words_and_quantities_stay(message):
         ("RAX: 746572636573796d RBX: ffff9a0c81e5c000", "9a0c81e5c000"),
         ("RAX: 00000000cb007107", "cb007107"),  # or an IP address
         ("usb 1-1: reset of 1324021056789 failed", "1324021056789"),
-        ("audit: name=/home/zorbatron/main.c:12", "zorbatron"),
+        ("audit: name=/data/zorbatron/main.c:12", "zorbatron"),
         ("CIFS: cannot reach flooding.example.com", "flooding"),
         ("device flooding-blue entered promiscuous mode", "flooding"),
         ("bad sector 203.0.113.7", "203.0.113"),
