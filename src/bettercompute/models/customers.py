@@ -139,10 +139,14 @@ class CustomerShape(Model):
     """It is suspended when it reaches `spending_limit`."""
     spending_percent: int = 0
     """The threshold of `spending_limit` that this month has reached: 0, 80 or 100. At 100 it can order nothing more."""
+    terminated: bool = False
+    """It was terminated, and has not been reopened. Its `state` is `suspended`."""
     terminating: bool = False
     """It was terminated, and still holds something besides backups."""
     termination_message: str = ""
     """What that termination waits for. Only the provider's tokens get it."""
+    has_shop: bool = False
+    """A shop has sold this account, or a shop's token reaches it."""
     shop_client: str = ""
     """The shop's id of the client who has this account. May be empty."""
     shop_terminated: bool = False
