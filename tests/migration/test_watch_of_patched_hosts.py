@@ -219,3 +219,16 @@ async def test_a_reboot_that_has_timed_out_keeps_its_slot(shop, patching, drain,
     assert await patching.sent() == sent_at_once
     await patching.work(after_s=301)
     assert await patching.sent() == ["h2"]
+
+
+@pytest.mark.parametrize("drain", [False, True])
+async def test_a_node_has_time_to_answer_after_an_outage_of_the_control_plane(shop, patching, drain):
+    await patching.stop_web()
+    await patching.begin(drain=drain, max_concurrency="1")
+    await shop.database.query("UPDATE commands SET state = 4 WHERE kind = 'node.reboot'")
+    await shop.turn_to(shop.now_ms + 3_600_000)
+    await patching.start_gateway(minutes_ago=0)
+    await patching.work()
+    assert (await patching.node()).startswith("running")
+    await patching.work(after_s=601)
+    assert (await patching.node()).startswith("failed no-answer")

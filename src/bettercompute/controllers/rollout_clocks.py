@@ -16,12 +16,12 @@ from bettercompute.delivery.commands import CommandState
 from bettercompute.delivery.interruptions import RIGHTS_LOST, Cancel, Verdict
 from bettercompute.delivery.pauses import Pause, holding
 from bettercompute.protocol import kinds
-from bettercompute.rollouts.pace import RolloutState
-from bettercompute.rollouts.workflows import ON_MACHINES, WorkflowSnapshot, WorkflowType
+from bettercompute.rollouts.pace import CANARY_RETURN_MS, RolloutState
+from bettercompute.rollouts.workflows import ON_MACHINES, EndWorkflow, Step, Wait, WorkflowSnapshot, WorkflowType
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.workflow_types import machine_steps
 from bettercompute.services.workflow_types.machine_commands import REBOOT_KIND
-from bettercompute.store import dispatch_pauses
+from bettercompute.store import dispatch_pauses, rollout_watch
 from bettercompute.store.database import Transaction
 from bettercompute.store.interruptions import may_continue
 from bettercompute.store.rollouts import StoredRollout
@@ -96,3 +96,11 @@ async def keep_clocks(context: ServiceContext, transaction: Transaction, rollout
     if rollout.type in ON_MACHINES:
         await machine_steps.postpone(context, transaction, rollout, stopped_at_ms=stopped_at_ms)
     return Clocks(pause=None, paused_until_ms=rollout.now_ms, moved=True)
+
+
+async def waiting_for_gateway(transaction: Transaction, rollout: StoredRollout, step: Step) -> Step:
+    """Return this step, but wait for a silent node that has had no gateway to send its result to."""
+    if not isinstance(step, EndWorkflow) or step.reason != "no-answer":
+        return step
+    has_had_gateway = await rollout_watch.has_steady_gateway(transaction, since_ms=rollout.now_ms - CANARY_RETURN_MS)
+    return step if has_had_gateway else Wait()

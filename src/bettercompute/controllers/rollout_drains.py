@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from bettercompute.controllers.rollout_clocks import Clocks
+from bettercompute.controllers.rollout_clocks import Clocks, waiting_for_gateway
 from bettercompute.controllers.rollout_watch import HostHealth
 from bettercompute.rollouts.draining import Phase
 from bettercompute.rollouts.pace import RolloutState
@@ -48,7 +48,8 @@ async def take_steps(
         if turn.phase is Phase.COMMAND:
             # `excusing` discounts the time during which dispatch was paused.
             status = clocks.excusing(WORK[rollout.type].snapshot(rollout, turn.node))
-            has_changed |= await turn.after_command(transaction, next_step(WorkflowType.DRAIN, status))
+            step = await waiting_for_gateway(transaction, rollout, next_step(WorkflowType.DRAIN, status))
+            has_changed |= await turn.after_command(transaction, step)
             continue
         held = await _why_held(transaction, rollout, clocks) or why_over_limit
         # This reads all the rollout's nodes, so the turns share the result. The returning hosts are enabled by now.

@@ -20,9 +20,9 @@ from typing import Final
 import structlog
 
 from bettercompute import telemetry
-from bettercompute.controllers import rollout_drains
+from bettercompute.controllers import rollout_drains, rollout_scope
 from bettercompute.controllers.follower_sweep import FollowerSweep
-from bettercompute.controllers.rollout_clocks import Clocks, keep_clocks
+from bettercompute.controllers.rollout_clocks import Clocks, keep_clocks, waiting_for_gateway
 from bettercompute.controllers.rollout_watch import (
     AfterHarm,
     HostHealth,
@@ -272,6 +272,7 @@ class RolloutController:
         for node in page:
             # `excusing` keeps the time spent in a pause from failing the node.
             step = next_step(WorkflowType(rollout.type), clocks.excusing(WORK[rollout.type].snapshot(rollout, node)))
+            step = await waiting_for_gateway(transaction, rollout, step)
             if isinstance(step, EndWorkflow):
                 ended.append(
                     EndedNode(workflow_id=node.workflow_id, state=step.state, reason=step.reason, message=step.message)
@@ -468,6 +469,9 @@ class RolloutController:
 
     async def _start_nodes(self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]) -> bool:
         """Start work on these nodes. Return whether another step can follow at once."""
+        has_fixed_nodes = rollout.type not in ON_MACHINES and rollout.follows is None
+        if has_fixed_nodes and await rollout_scope.skip_nodes_outside(self._context, transaction, rollout, nodes):
+            return True
         try:
             started = await WORK[rollout.type].start(self._context, transaction, rollout, nodes)
         except Refused as refused:

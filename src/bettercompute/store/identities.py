@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from bettercompute.protocol import messages
+from bettercompute.protocol.references import references_in
 from bettercompute.store.database import Queries, Transaction
 
 __all__ = [
@@ -60,6 +62,14 @@ async def reliance(queries: Queries, *, node_id: str, role: str) -> Reliance:
 async def awaits_secret(queries: Queries, *, node_id: str) -> bool:
     """Return whether an open command of the node refers to a secret."""
     return await queries.fetch_one("identities.awaits_secret", node_id=node_id) is not None
+
+
+async def rollout_has_secret_for(queries: Queries, *, node_id: str) -> bool:
+    """Return whether a rollout may yet give the node a command or a setting that refers to a secret."""
+    return any(
+        row["names_secret"] or references_in(messages.NodeSpec.FromString(row["spec"] or b"").host)
+        for row in await queries.fetch("identities.changes_ahead", node_id=node_id)
+    )
 
 
 async def standing(queries: Queries, *, node_id: str, window_ms: int) -> Standing | None:

@@ -335,6 +335,13 @@ async def page(queries: Queries, *, before: str = NEWEST, page_size: int) -> lis
     return await get(queries, rollout_ids=[row["rollout_id"] for row in rows]) if rows else []
 
 
+async def label_scope_of(queries: Queries, *, leader: str) -> Mapping[str, str]:
+    """Return the labels that a rollout's leader is limited to. Empty: it reaches all nodes."""
+    row = await queries.fetch_one("rollouts.label_scope_of", leader=leader)
+    labels: Mapping[str, str] = {} if row is None else json_columns.decode(row["labels"])
+    return labels
+
+
 async def payload_and_spec(queries: Queries, *, rollout_id: str) -> tuple[Mapping[str, Any], bytes]:
     """Return the payload of a rollout's commands, and the serialized NodeSpec with its sections."""
     [row] = await queries.fetch("rollouts.payload_and_spec", rollout_id=rollout_id)

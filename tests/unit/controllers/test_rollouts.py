@@ -194,6 +194,9 @@ async def test_a_silent_node_fails_and_its_command_is_withdrawn(context):
     await context.database.query("UPDATE commands SET state = $1", RUNNING)
     await context.database.query("UPDATE workflows SET started_at = started_at - interval '34 minutes'")
     await step(context)
+    assert await states(context, rollout_id) == {"n1": "running"}, "it has had no gateway to answer to"
+    await add_steady_gateway(context)
+    await step(context)
     assert await states(context, rollout_id) == {"n1": "no-answer"}
     [row] = await context.database.query("SELECT cancel_requested_by FROM commands")
     assert row["cancel_requested_by"] == "controller/rollouts"

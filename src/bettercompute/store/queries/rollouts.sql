@@ -67,6 +67,10 @@ SELECT r.rollout_id, r.type, r.kind, r.sections, r.skip_occupied, r.drain_select
   FROM rollouts r CROSS JOIN LATERAL (SELECT coalesce(nullif(r.changed_by, ''), r.created_by) AS leader) l
  WHERE r.rollout_id = ANY (:rollout_ids::text[]) ORDER BY r.rollout_id DESC;
 
+-- name: rollouts.label_scope_of
+-- other: read when nodes are started
+SELECT label_scope::text AS labels FROM callers WHERE name = :leader AND label_scope IS NOT NULL;
+
 -- name: rollouts.payload_and_spec
 -- other: read only when nodes are started, because it may be a megabyte in size
 SELECT payload::text AS payload, spec FROM rollouts WHERE rollout_id = :rollout_id;

@@ -1,0 +1,79 @@
+"""A node that waits for its turn in a rollout gives nobody more than their token allows. The test plays the hosts."""
+
+from functools import partial
+
+import pytest
+
+from bettercompute.errors import Refused
+from bettercompute.services import identities
+from tests.instances.made_up_hosts import add_node
+from tests.instances.migrating_hosts import hosts  # noqa: F401 - a fixture
+from tests.instances.patching import Patching
+from tests.instances.shop import api_context, context, folder, shop, store  # noqa: F401 - fixtures
+
+# ruff: noqa: F811 - fixtures
+
+TELEMETRY = {"otlp_endpoint": "https://collector.test"}
+WITH_SECRET = {
+    "script": {
+        "kind": "script.root",
+        "payload": {"argv": ["patch"], "variables": [{"name": "KEY", "value_ref": "secret://key"}]},
+    },
+    "setting": {"sections": {"host": {"telemetry": TELEMETRY | {"headers_ref": "secret://key"}}}},
+}
+
+
+@pytest.fixture
+async def patching(shop, hosts):
+    """The node n1 is offline, and is no host."""
+    await add_node(shop.database, "n1")
+    await shop.database.query("UPDATE node_sessions SET capabilities = capabilities || '{reboot}'")
+    await shop.ask("PUT", "secrets/key", {"value": "bWFkZS11cA=="})
+    made = Patching(shop, hosts)
+    await made.set_state("n1", "disconnected")
+    return made
+
+
+async def replace_n1(shop):
+    await shop.database.retrying(partial(identities.check_replacement, node_id="n1", granted_by="token/no-login"))
+
+
+@pytest.mark.parametrize("change", WITH_SECRET)
+async def test_no_other_machine_takes_the_place_of_a_node_that_awaits_a_secret(shop, patching, change):
+    rollout = await shop.ask("POST", "rollouts", {"nodes": ["n1"], **WITH_SECRET[change]})
+    with pytest.raises(Refused, match="gets a secret through a rollout"):
+        await replace_n1(shop)
+    await shop.ask("POST", f"rollouts/{rollout['rollout_id']}/cancel")
+    await replace_n1(shop)
+
+
+@pytest.mark.parametrize("is_forgotten", [False, True])
+async def test_nor_that_of_a_node_whose_failed_turn_can_be_retried(shop, patching, is_forgotten):
+    await patching.start_gateway()
+    rollout = await shop.ask("POST", "rollouts", {"nodes": ["n1"], "not_after_ms": 60_000, **WITH_SECRET["script"]})
+    patching.path = f"rollouts/{rollout['rollout_id']}"
+    await shop.turn_to(shop.now_ms + 1_000)
+    await patching.work(after_s=600)
+    assert await patching.state() == "failed"
+    if is_forgotten:
+        await shop.ask("DELETE", "nodes/n1")
+    with pytest.raises(Refused, match="gets a secret through a rollout"):
+        await replace_n1(shop)
+
+
+@pytest.mark.parametrize("change", [{"kind": "node.reboot"}, {"sections": {"host": {"telemetry": TELEMETRY}}}])
+async def test_a_rollout_without_a_secret_protects_no_node_id(shop, patching, change):
+    await shop.ask("POST", "rollouts", {"nodes": ["n1"], **change})
+    await replace_n1(shop)
+
+
+@pytest.mark.parametrize("drain", [False, True])
+async def test_a_node_that_has_gone_to_another_team_is_skipped(shop, patching, drain):
+    for node_id in ("h1", "h2"):
+        await shop.ask("PATCH", f"nodes/{node_id}/labels", {"set": {"team": "a"}})
+    await shop.add_token("team-a", labels={"team": "a"}, login="root")
+    await patching.begin(who="team-a", drain=drain, window="22:00-23:00")
+    await shop.ask("PATCH", "nodes/h1/labels", {"set": {"team": "b"}})
+    await patching.work(after_s=22 * 3600)
+    assert (await patching.node()).startswith("skipped out-of-scope")
+    assert (await patching.sent(), await patching.moves()) == (["h2"], 0)
