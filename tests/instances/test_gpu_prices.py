@@ -27,12 +27,12 @@ H100, FORMER = "NVIDIA H100 80GB HBM3", "GH100 [H100 SXM5 80GB]"
 PLAIN, TI = "GA104 [GeForce RTX 3070]", "GA104 [GeForce RTX 3070 Ti]"
 
 
-async def lists(shop, model):
-    """Let the host list four GPUs under this name, and run its instances."""
+async def lists(shop, model, *, last=None):
+    """Let the host list four GPUs under this name, or one of them as `last`, and run its instances."""
     room = host_room()
     room.takes_assignments = True
-    for number in range(4):
-        room.devices.add(device_id=f"0000:4{number}:00.0", model=model, uuid=f"GPU-{number}")
+    for number, name in enumerate([model, model, model, last or model]):
+        room.devices.add(device_id=f"0000:4{number}:00.0", model=name, uuid=f"GPU-{number}")
     held = [one.entry for one in await instances.of_host(shop.database, "h1", statuses=())]
     statuses = [status(entry, entry.state, made=True) for entry in held]
     await shop.signs("h1", *statuses, at_ms=shop.now_ms, room=room, knows_assignments=True)
@@ -220,6 +220,15 @@ async def test_an_instance_that_is_billed_under_the_name_of_a_price_follows_its_
     await order(shop, "new", TI, listed=TI)
     assert await hourly(shop) == {"old": price, "new": price}
     assert "instances pay" not in (await doctor(shop)).sentence
+
+
+async def test_an_instance_does_not_get_the_price_of_another_socket_generation(shop):
+    sxm2, sxm3 = "Tesla V100-SXM2-32GB", "Tesla V100-SXM3-32GB"
+    await sell(shop, sxm2, {"V100 SXM": "2"})
+    await order(shop, "vm", sxm2, listed=sxm2)
+    await lists(shop, sxm2, last=sxm3)
+    await shop.ask("PATCH", "prices", {"gpus": {"V100 SXM3": "3"}})
+    assert await hourly(shop) == {"vm": 2}
 
 
 async def test_an_instance_that_is_billed_under_its_vendor_does_not_follow_one_model(shop):

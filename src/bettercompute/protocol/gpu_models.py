@@ -175,11 +175,13 @@ def names_of(model: str) -> list[str]:
     """Return all names of a model, this one first.
 
     Those of pci.ids come also without their brackets, and `SXM5` also as `SXM`, which is what data sheets write.
+    Only a known model gets that name, because prices are stored by name: the V100 SXM3 would share it with the SXM2.
     """
     current = current_name(model)
     names = [model, current, *(name for name, its in _CURRENT.items() if its == current)]
     plain = list(map(without_brackets, names))
-    return list(dict.fromkeys([*names, *plain, *(_SXM_GENERATION.sub("SXM", name) for name in plain)]))
+    from_data_sheets = [_SXM_GENERATION.sub("SXM", name) for name in plain] if is_known(model) else []
+    return list(dict.fromkeys([*names, *plain, *from_data_sheets]))
 
 
 def without_brackets(name: str) -> str:
