@@ -365,6 +365,7 @@ RARE = "NVIDIA GeForce GTX 970"
         (RARE, "GM204 [GeForce GTX 970 OEM]", False, 8),
         (RARE, "NVIDIA Graphics Device", True, 8),
         ("NVIDIA Graphics Device", "NVIDIA L4", True, 8),
+        ("AD104GL", "NVIDIA L2", True, 8),
     ],
 )
 async def test_a_rare_gpu_is_not_billed_while_it_is_another_product(fleet, booked, model, has_driver, billed_gpus):

@@ -134,6 +134,8 @@ _NAMES: Final[Mapping[str, tuple[str, ...]]] = {
 }
 _CURRENT: Final = {name: names[0] for names in _NAMES.values() for name in names}
 _SXM_GENERATION: Final = re.compile(r"SXM[0-9]")
+# pci.ids has only the chip's name for some cards, with no product in brackets.
+_CHIP: Final = re.compile(r"[A-Z]{2}[0-9]{3}[A-Z]*|Navi [0-9]+")
 # A daemon of 0.5.0 names only the vendor of a card that pci.ids lacks.
 _UNIDENTIFIED: Final = re.compile(r"(nvidia|amd|intel)( [0-9a-f]{4}:[0-9a-f]{4}( rev [0-9a-f]{2})?)?")
 
@@ -162,7 +164,7 @@ def is_unidentified(model: str) -> bool:
 
 def is_product_name(model: str) -> bool:
     """Return whether a driver has given this name. One that does not know a GPU yet calls it `Graphics Device`."""
-    is_from_pci_ids = "[" in model
+    is_from_pci_ids = "[" in model or _CHIP.fullmatch(model)
     return bool(model) and not (is_from_pci_ids or is_unidentified(model) or model.endswith("Graphics Device"))
 
 
