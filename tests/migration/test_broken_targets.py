@@ -245,16 +245,29 @@ async def test_enabling_the_host_forgets_its_failed_arrivals(shop, fleet):
     assert ((await fleet.drain("h4"))["node_id"], await fleet.moves()) == ("h2", 1)
 
 
-async def test_a_crash_counts_before_its_migration_has_cleaned_up(hosts, fleet):
+async def arrive_on_h2_without_cleanup(fleet):
     await fleet.add_host("h4", vms=1)
     await fleet.leave_capacity_on("h2")
     for node_id in ("h1", "h3"):
         await fleet.drain(node_id)
     for node_id in ("h1", "h3"):
-        await hosts.sign(node_id, RELEASED)
-    await hosts.sign("h2")
+        await fleet.hosts.sign(node_id, RELEASED)
+    await fleet.hosts.sign("h2")
+
+
+async def test_a_crash_counts_before_its_migration_has_cleaned_up(fleet):
+    await arrive_on_h2_without_cleanup(fleet)
     await fleet.crash("h2")
     assert ((await fleet.drain("h4"))["node_id"], await fleet.moves()) == (None, 2)
+
+
+async def test_enabling_the_host_also_forgets_arrivals_that_have_not_cleaned_up(shop, fleet):
+    await arrive_on_h2_without_cleanup(fleet)
+    await fleet.crash("h2")
+    await shop.turn_to(shop.now_ms + 1_000)
+    await shop.ask("POST", "capacity/enable", {"node_ids": ["h2"]})
+    await fleet.crash("h2")
+    assert (await fleet.drain("h4"))["node_id"] == "h2"
 
 
 async def test_a_refused_migration_does_not_go_on_to_such_a_host(shop, hosts, fleet):

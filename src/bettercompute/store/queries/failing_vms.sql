@@ -144,7 +144,8 @@ arrivals AS MATERIALIZED (
   SELECT substr(subject, length('instance/') + 1) AS instance_id, data -> 'node_ids' ->> 1 AS node_id, started_at,
          ended_at + ms(:arrival_ms) AS watched_until, count(*) OVER (PARTITION BY data -> 'node_ids' ->> 1) AS arrived
     FROM migrations
-   WHERE data -> 'node_ids' ->> 0 = :source_id::text AND state = 'succeeded' OR data -> 'node_ids' ->> 1 = :target_id::text)
+   WHERE data -> 'node_ids' ->> 0 = :source_id::text AND state = 'succeeded'
+      OR data -> 'node_ids' ->> 1 = :target_id::text AND started_at >= at_ms(:since_ms::bigint))
 SELECT DISTINCT m.node_id, m.arrived, i.instance_id, i.owner,
        CASE WHEN i.state = 'failed' THEN i.reason ELSE 'crashed' END AS reason,
        (SELECT true FROM outages o WHERE o.instance_id = i.instance_id AND o.until IS NULL) IS NOT NULL AS is_down,
