@@ -263,7 +263,8 @@ INSERT INTO instances (instance_id, allocation_id, entry, name, owner, created_b
 INSERT INTO node_conditions (node_id, type, source, status, reason) VALUES
   ('host', 'RuntimeDown', 'daemon', 'true', ''), ('away', 'InstancesOutOfStep', 'controller', 'true', ''),
   ('host', 'HostUnfit', 'daemon', 'true', 'no-kvm'), ('mute', 'HostDiskLow', 'daemon', 'true', ''),
-  ('mute', 'ForwardingBlocked', 'daemon', 'true', ''), ('empty', 'CapacityShort', 'daemon', 'true', '');
+  ('mute', 'ForwardingBlocked', 'daemon', 'true', ''), ('empty', 'CapacityShort', 'daemon', 'true', ''),
+  ('host', 'ArrivalsFail', 'controller', 'true', '');
 """
 
 
@@ -292,6 +293,7 @@ async def test_hosts_are_found_by_what_is_wrong_with_them_or_their_instances(dat
         "hosts.forwarding": ["mute ForwardingBlocked"],
         "hosts.room": ["empty CapacityShort"],
         "hosts.in-step": ["away InstancesOutOfStep"],
+        "hosts.arrivals": ["host ArrivalsFail"],
         "instances.failed": ["host b and 1 more"],
         "instances.lost": ["empty d"],
         "instances.stuck": ["host e"],

@@ -411,6 +411,7 @@ def show(
             "offline since": dated(host["away_since"]),
             "shortage": host["shortage"],
             "firewall": true_conditions.get("ForwardingBlocked"),
+            "migrations": true_conditions.get("ArrivalsFail"),
             **{
                 ", ".join(filter(None, (requirement["reason"], requirement["runtime"]))): requirement["message"]
                 for requirement in host.get("lacks", ())

@@ -201,6 +201,18 @@ async def check_room(context: DoctorContext) -> Finding:
     )
 
 
+async def check_arrivals(context: DoctorContext) -> Finding:
+    """Whether a host gets no migrations because VMs have failed on arrival."""
+    closed = await doctor.conditions(context.database, types=("ArrivalsFail",))
+    if not closed:
+        return ok("no host is closed to migrations because VMs have failed on arrival")
+    return warning(
+        f"{count_of(closed)} on which VMs have failed on arrival: no VM migrates there",
+        cure="`nodes show` says how they failed; repair the host, and run `capacity enable NODE`",
+        nodes=closed,
+    )
+
+
 async def check_in_step(context: DoctorContext) -> Finding:
     """Whether the control plane could process each host's report."""
     out_of_sync = await doctor.conditions(context.database, types=("InstancesOutOfStep",))

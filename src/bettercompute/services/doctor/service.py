@@ -79,6 +79,7 @@ CHECKS: tuple[Check, ...] = (
     Check("hosts.memory", capacity.check_memory),
     Check("hosts.forwarding", capacity.check_forwarding),
     Check("hosts.room", capacity.check_room),
+    Check("hosts.arrivals", capacity.check_arrivals),
     Check("hosts.in-step", capacity.check_in_step),
     Check("hosts.drains", backups.check_drains),
     Check("pools.fences", failover.check_fences),
