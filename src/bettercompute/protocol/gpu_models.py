@@ -134,6 +134,8 @@ _NAMES: Final[Mapping[str, tuple[str, ...]]] = {
 }
 _CURRENT: Final = {name: names[0] for names in _NAMES.values() for name in names}
 _SXM_GENERATION: Final = re.compile(r"SXM[0-9]")
+# pci.ids has only the chip's name for some cards, with no product in brackets.
+_CHIP: Final = re.compile(r"[A-Z]{2}[0-9]{3}[A-Z]*|Navi [0-9]+")
 # A daemon of 0.5.0 names only the vendor of a card that pci.ids lacks.
 _UNIDENTIFIED: Final = re.compile(r"(nvidia|amd|intel)( [0-9a-f]{4}:[0-9a-f]{4}( rev [0-9a-f]{2})?)?")
 
@@ -162,7 +164,7 @@ def is_unidentified(model: str) -> bool:
 
 def is_product_name(model: str) -> bool:
     """Return whether a driver has given this name. One that does not know a GPU yet calls it `Graphics Device`."""
-    is_from_pci_ids = "[" in model
+    is_from_pci_ids = "[" in model or _CHIP.fullmatch(model)
     return bool(model) and not (is_from_pci_ids or is_unidentified(model) or model.endswith("Graphics Device"))
 
 
@@ -175,11 +177,13 @@ def names_of(model: str) -> list[str]:
     """Return all names of a model, this one first.
 
     Those of pci.ids come also without their brackets, and `SXM5` also as `SXM`, which is what data sheets write.
+    Only a known model gets that name, because prices are stored by name: the V100 SXM3 would share it with the SXM2.
     """
     current = current_name(model)
     names = [model, current, *(name for name, its in _CURRENT.items() if its == current)]
     plain = list(map(without_brackets, names))
-    return list(dict.fromkeys([*names, *plain, *(_SXM_GENERATION.sub("SXM", name) for name in plain)]))
+    from_data_sheets = [_SXM_GENERATION.sub("SXM", name) for name in plain] if is_known(model) else []
+    return list(dict.fromkeys([*names, *plain, *from_data_sheets]))
 
 
 def without_brackets(name: str) -> str:
