@@ -245,6 +245,13 @@ async def test_enabling_the_host_forgets_its_failed_arrivals(shop, fleet):
     assert ((await fleet.drain("h4"))["node_id"], await fleet.moves()) == ("h2", 1)
 
 
+async def test_a_change_of_its_terms_does_not_clear_the_condition(shop, fleet):
+    await drain_two_hosts_to_h2(fleet)
+    await fleet.crash("h2")
+    await shop.ask("POST", "capacity/enable", {"node_ids": ["h2"], "vcpu_factor": 5})
+    assert (await fleet.drain("h4"))["node_id"] is None
+
+
 async def arrive_on_h2_without_cleanup(fleet):
     await fleet.add_host("h4", vms=1)
     await fleet.leave_capacity_on("h2")

@@ -87,13 +87,15 @@ async def enable(
     new_terms_by_node = {}
     found = await register_and_lock_hosts(context, transaction, node_ids)
     _refuse_rebooting(found)
+    # Changing the terms of a host that is in service says nothing about its repair.
+    repaired_ids = {host.node_id for host in found if host.fails_arrivals and not (host.enabled and terms)}
     for host in found:
         wanted = Terms(**{**host.terms._asdict(), **terms})
         check_terms(host, replace(host, terms=wanted))
-        if not host.enabled or host.fails_arrivals or wanted != host.terms:
+        if not host.enabled or host.node_id in repaired_ids or wanted != host.terms:
             new_terms_by_node[host.node_id] = wanted._asdict()
     await capacity.configure(transaction, node_ids=list(new_terms_by_node), enabled=True, terms=terms)
-    await failed_arrivals.clear(transaction, [host.node_id for host in found if host.fails_arrivals])
+    await failed_arrivals.clear(transaction, sorted(repaired_ids))
     await room.settle(transaction, list(new_terms_by_node))
     await room.mark(transaction, node_ids)
     await _record(context, transaction, new_terms_by_node, actor=asked_by, action="capacity.enable")
