@@ -121,8 +121,8 @@ OF_FAILOVER = {"fence", "forced-fence", "restart"}
 WITHOUT_WORK = {
     "attestation", "backup_audits", "backup_deletions", "bmcs", "expiry", "exported_metrics", "fleet_metrics",
     "follower_sweep", "image_copies", "inventory_labels", "ledger", "liveness", "loop", "lost_tail", "node_spec",
-    "outbox", "retention", "reverse_dns", "rollout_clocks", "rollout_drains", "rollout_watch", "store_files",
-    "subjects", "webhooks", "lost_commit_detector", "worker",
+    "outbox", "retention", "reverse_dns", "rollout_clocks", "rollout_drains", "rollout_scope", "rollout_watch",
+    "store_files", "subjects", "webhooks", "lost_commit_detector", "worker",
 }
 # fmt: on
 

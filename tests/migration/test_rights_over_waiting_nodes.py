@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 
 from bettercompute.errors import Refused
+from bettercompute.protocol.capabilities import SCRIPT
 from bettercompute.services import identities
 from tests.instances.made_up_hosts import add_node
 from tests.instances.migrating_hosts import hosts  # noqa: F401 - a fixture
@@ -47,18 +48,31 @@ async def test_no_other_machine_takes_the_place_of_a_node_that_awaits_a_secret(s
     await replace_n1(shop)
 
 
-@pytest.mark.parametrize("is_forgotten", [False, True])
-async def test_nor_that_of_a_node_whose_failed_turn_can_be_retried(shop, patching, is_forgotten):
+async def fail_script_on_n1(shop, patching):
     await patching.start_gateway()
     rollout = await shop.ask("POST", "rollouts", {"nodes": ["n1"], "not_after_ms": 60_000, **WITH_SECRET["script"]})
     patching.path = f"rollouts/{rollout['rollout_id']}"
-    await shop.turn_to(shop.now_ms + 1_000)
     await patching.work(after_s=600)
     assert await patching.state() == "failed"
-    if is_forgotten:
-        await shop.ask("DELETE", "nodes/n1")
+
+
+async def test_nor_that_of_a_node_whose_failed_turn_can_be_retried(shop, patching):
+    await fail_script_on_n1(shop, patching)
     with pytest.raises(Refused, match="gets a secret through a rollout"):
         await replace_n1(shop)
+
+
+@pytest.mark.parametrize(("is_forgotten", "scripts"), [(False, ["n1"]), (True, [])])
+async def test_a_retry_does_not_reach_the_next_machine_with_a_forgotten_id(shop, patching, is_forgotten, scripts):
+    await fail_script_on_n1(shop, patching)
+    if is_forgotten:
+        await shop.ask("DELETE", "nodes/n1")
+        await add_node(shop.database, "n1")
+    await shop.database.query("UPDATE node_sessions SET capabilities = capabilities || $1::text[]", [SCRIPT])
+    await patching.set_state("n1", "connected")
+    await shop.ask("POST", f"{patching.path}/resume", {"retry_failed": True})
+    await patching.work()
+    assert await patching.scripts() == scripts
 
 
 @pytest.mark.parametrize("change", [{"kind": "node.reboot"}, {"sections": {"host": {"telemetry": TELEMETRY}}}])
@@ -67,12 +81,13 @@ async def test_a_rollout_without_a_secret_protects_no_node_id(shop, patching, ch
     await replace_n1(shop)
 
 
-@pytest.mark.parametrize("drain", [False, True])
-async def test_a_node_that_has_gone_to_another_team_is_skipped(shop, patching, drain):
+@pytest.mark.parametrize(("drain", "resumed_by"), [(False, "team-a"), (True, "team-a"), (False, "admin")])
+async def test_a_node_that_has_gone_to_another_team_is_skipped(shop, patching, drain, resumed_by):
     for node_id in ("h1", "h2"):
         await shop.ask("PATCH", f"nodes/{node_id}/labels", {"set": {"team": "a"}})
     await shop.add_token("team-a", labels={"team": "a"}, login="root")
     await patching.begin(who="team-a", drain=drain, window="22:00-23:00")
+    await shop.ask("POST", f"{patching.path}/resume", {"max_concurrency": "1"}, who=resumed_by)
     await shop.ask("PATCH", "nodes/h1/labels", {"set": {"team": "b"}})
     await patching.work(after_s=22 * 3600)
     assert (await patching.node()).startswith("skipped out-of-scope")

@@ -40,6 +40,10 @@ async def disconnect(shop, node_id):
     await shop.database.query("UPDATE node_sessions SET disconnected_at = compute_now() WHERE node_id = $1", node_id)
 
 
+async def power_cut(shop, node_id):
+    await reboot(shop, node_id, f"second of {node_id}")
+
+
 async def break_driver(shop, node_id):
     fault = conditions.NewCondition(
         node_id=node_id, type="DriverUnhealthy", source="daemon", status="true", reason="", message=""
@@ -189,7 +193,7 @@ async def test_an_outage_of_the_control_plane_gives_a_draining_host_time_to_reco
 
 @pytest.mark.parametrize(
     "go_down",
-    [disconnect, lambda shop, node_id: reboot(shop, node_id, f"second of {node_id}")],
+    [disconnect, power_cut],
     ids=["offline", "power cut"],
 )
 @pytest.mark.parametrize(
@@ -232,3 +236,24 @@ async def test_a_node_has_time_to_answer_after_an_outage_of_the_control_plane(sh
     assert (await patching.node()).startswith("running")
     await patching.work(after_s=601)
     assert (await patching.node()).startswith("failed no-answer")
+
+
+@pytest.mark.parametrize("go_down", [disconnect, power_cut])
+@pytest.mark.parametrize(
+    ("after_s", "apart_s", "enabled"),
+    [(3_600, 0, ["h1", "h2"]), (60, 0, []), (3_600, 600, [])],
+    ids=["outage", "soon after the change", "one after the other"],
+)
+async def test_an_outage_disables_no_site_that_is_patched_already(shop, patching, go_down, after_s, apart_s, enabled):
+    await patching.stop_web()
+    await disconnect(shop, "old")
+    await shop.turn_to(shop.now_ms + 1_000)
+    await patching.begin(["h1", "h2", "old"], max_concurrency="2")
+    await patching.end_command()
+    await patching.work(after_s=after_s)
+    assert (await patching.state(), await patching.enabled()) == ("running", ["h1", "h2"])
+    for node_id in ("h1", "h2"):
+        await go_down(shop, node_id)
+        await shop.turn_to(shop.now_ms + 1_000 * apart_s)
+    await patching.work(after_s=660)
+    assert (await patching.state(), await patching.enabled()) == ("halted", enabled)

@@ -80,7 +80,7 @@ def test_a_broken_rule_is_noticed(simulate, monkeypatch, breaking, rule):
     assert until_noticed(simulate, scenarios.load("rollouts"), breaking.__name__, seeds=10).endswith(rule)
 
 
-@pytest.mark.parametrize(("silent_s", "off_s"), [(3_600, 3_480), long(3_600, 0), long(600, 0)])
+@pytest.mark.parametrize(("silent_s", "off_s"), [(3_600, 2_880), long(3_600, 3_480), long(3_600, 0), long(600, 0)])
 def test_a_node_that_falls_silent_when_asked_does_not_begin_that_command_later(simulate, monkeypatch, silent_s, off_s):
     """The control plane is off for `off_s` of that time: its idle polls are what an hour costs to simulate."""
 
@@ -101,8 +101,9 @@ def test_a_node_that_falls_silent_when_asked_does_not_begin_that_command_later(s
         assert context.ledger.row("commands", asked["id"])["state"] in TERMINAL
         assert not context.frames.has_begun(asked["id"])
         [node] = context.ledger.rows["workflows"].values()
-        # While the rollout still waits for it, the node gets another turn.
-        assert (node["state"], node["reason"]) == (("failed", "no-answer") if silent_s == 3_600 else ("succeeded", ""))
+        # The node gets another turn while the rollout still waits for it, as for 10 minutes after an outage.
+        is_given_up = silent_s - off_s > 600
+        assert (node["state"], node["reason"]) == (("failed", "no-answer") if is_given_up else ("succeeded", ""))
 
     monkeypatch.setattr(simulation, "_phases", story)
     fleet = Fleet(nodes=0, daemons=1, gateways=1)

@@ -1,6 +1,7 @@
-"""Keep a rollout within the label scope of the token that leads it. See docs/operate/access.md.
+"""Keep a rollout within the label scopes of the tokens that began and last resumed it.
 
-The scope is checked when the rollout begins, but a node may wait days for its turn, and go to another team meanwhile.
+The API checks a scope at each request, but a node may wait days for its turn, and go to another team meanwhile.
+See docs/operate/access.md.
 """
 
 from __future__ import annotations
@@ -21,16 +22,18 @@ __all__: list[str] = []
 async def skip_nodes_outside(
     context: ServiceContext, transaction: Transaction, rollout: StoredRollout, ready: Sequence[ReadyNode]
 ) -> bool:
-    """Skip those of these nodes that have left the leader's scope. Return whether there were any."""
-    labels = await rollouts.label_scope_of(transaction, leader=rollout.leader)
+    """Skip those of these nodes that have left one of the scopes. Return whether there were any."""
+    labels = await rollouts.label_scopes(transaction, rollout)
     if not labels:
         return False
-    scope = [Requirement(key=key, values=(value,)) for key, value in sorted(labels.items())]
-    outside_ids = set(await nodes.outside(transaction, scope, node_ids=[node.subject for node in ready]))
+    node_ids = [node.subject for node in ready]
+    outside_ids: set[str] = set()
+    for key, value in labels:  # one by one, because the two scopes may have the same key
+        outside_ids.update(await nodes.outside(transaction, [Requirement(key=key, values=(value,))], node_ids=node_ids))
     outside = [node for node in ready if node.subject in outside_ids]
     if not outside:
         return False
-    message = f"the node no longer has the labels that the token of {rollout.leader} is limited to"
+    message = "the node no longer has the labels that the rollout's token is limited to"
     skipped = [
         EndedNode(workflow_id=node.workflow_id, state=WorkflowState.SKIPPED, reason="out-of-scope", message=message)
         for node in outside

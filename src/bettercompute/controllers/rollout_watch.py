@@ -291,7 +291,7 @@ async def _record_downtime(
     """Store the failures of offline or rebooted nodes. An outage of their site counts too, but disables no host."""
     drained_ids = list(failed) if rollout.type == WorkflowType.DRAIN else []
     spared_ids = await rollout_watch.in_site_outage(transaction, rollout, drained_ids)
-    note = "; nodes without the change went down at the same time, so the rollout does not disable the host"
+    note = "; other nodes of its site went down at the same time, so the rollout does not disable the host"
     spared = {
         node_id: replace(failed[node_id], message=failed[node_id].message + note) for node_id in sorted(spared_ids)
     }

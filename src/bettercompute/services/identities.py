@@ -46,8 +46,6 @@ async def check_replacement(transaction: Transaction, *, node_id: str, granted_b
         admin_only_reason = await _protected_state(transaction, standing, node_id=node_id)
         if not admin_only_reason:
             admin_only_reason = await _inherited_secrets(transaction, node_id=node_id, token_id=token_id)
-    elif await identities.rollout_has_secret_for(transaction, node_id=node_id):  # a failed turn outlives its node
-        admin_only_reason = await _inherited_secrets(transaction, node_id=node_id, token_id=token_id)
     if not admin_only_reason:
         admin_only_reason = await _inherited_duty(transaction, node_id=node_id, role=role)
     if admin_only_reason and not await identities.made_by_admin(transaction, token_id=token_id):
@@ -80,8 +78,8 @@ async def _inherited_secrets(transaction: Transaction, *, node_id: str, token_id
             # Without approvers, the creator can read every secret anyway: label a node, and run a program there.
             return ""
         node = await nodes.get(transaction, node_id=node_id)
-        labels = {} if node is None else {**node.system_labels, **node.operator_labels}
-        if labels and await secrets.limited_to_any(transaction, labels=labels) is not None:
+        assert node is not None, "its session's row is locked"
+        if await secrets.limited_to_any(transaction, labels={**node.system_labels, **node.operator_labels}) is not None:
             return "has a label that a secret is limited to"
     newest = await specs.newest(transaction, node_id=node_id)
     if newest is not None:

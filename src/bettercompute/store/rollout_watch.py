@@ -31,7 +31,7 @@ REBOOTING_KINDS: Final = [name for name in KINDS if may_reboot_node(name)]
 _HEARTBEAT_LAG_MS: Final = 5 * 60_000
 # Canaries are read in pages, because each row has a whole status report.
 _CANARIES_PAGE_ROWS: Final = 500
-# In an outage of a site, at least this many nodes without the change go down within this time of a changed one.
+# In an outage of a site, at least this many other nodes go down within this time of a changed one.
 _SITE_OUTAGE_NODES_MIN: Final = 2
 _SITE_OUTAGE_SPREAD_MS: Final = 2 * 60_000
 
@@ -226,7 +226,10 @@ async def mark_reopened(transaction: Transaction, *, rollout_id: str) -> None:
 
 
 async def in_site_outage(queries: Queries, rollout: StoredRollout, node_ids: Sequence[str]) -> set[str]:
-    """Return those of these offline or rebooted hosts that went down together with unchanged nodes of their site."""
+    """Return those of these offline or rebooted hosts that went down together with other nodes of their site.
+
+    Hosts that were changed together can also break together, so a changed node counts only long after its change.
+    """
     if not node_ids:
         return set()
     rows = await queries.fetch(
@@ -235,10 +238,11 @@ async def in_site_outage(queries: Queries, rollout: StoredRollout, node_ids: Seq
         created_at_ms=rollout.created_at_ms,
         node_ids=list(node_ids),
         within_ms=_SITE_OUTAGE_SPREAD_MS,
+        settled_ms=rollout.watch_ms + return_within_ms(rollout.watch_ms),
         at_most=_SITE_OUTAGE_NODES_MIN,
     )
-    # Both counts stop at the minimum, so one node is enough if it is the only one without the change.
-    return {row["node_id"] for row in rows if 0 < row["down"] == row["unchanged"]}
+    # Both counts stop at the minimum, so one witness is enough if it is the only one of its kind.
+    return {row["node_id"] for row in rows if 0 < row["down"] == row["witnesses"]}
 
 
 async def mark_after_halt(transaction: Transaction, workflow_ids: Sequence[str]) -> None:

@@ -335,11 +335,10 @@ async def page(queries: Queries, *, before: str = NEWEST, page_size: int) -> lis
     return await get(queries, rollout_ids=[row["rollout_id"] for row in rows]) if rows else []
 
 
-async def label_scope_of(queries: Queries, *, leader: str) -> Mapping[str, str]:
-    """Return the labels that a rollout's leader is limited to. Empty: it reaches all nodes."""
-    row = await queries.fetch_one("rollouts.label_scope_of", leader=leader)
-    labels: Mapping[str, str] = {} if row is None else json_columns.decode(row["labels"])
-    return labels
+async def label_scopes(queries: Queries, rollout: StoredRollout) -> list[tuple[str, str]]:
+    """Return the labels that a rollout's creator or its leader is limited to. Empty: both reach all nodes."""
+    rows = await queries.fetch("rollouts.label_scopes", created_by=rollout.created_by, leader=rollout.leader)
+    return [(row["key"], row["value"]) for row in rows]
 
 
 async def payload_and_spec(queries: Queries, *, rollout_id: str) -> tuple[Mapping[str, Any], bytes]:
@@ -542,7 +541,8 @@ async def end_waiting_page(
 
 
 async def forget_node(transaction: Transaction, *, node_id: str) -> None:
-    """Cancel the waiting work of a node that this transaction has removed. Another machine may join under its name."""
+    """Let no work begin or be retried on a node that this transaction has removed. Another machine may take its id."""
+    await transaction.execute("rollouts.stop_retrying_node", node_id=node_id)
     for row in await transaction.fetch("rollouts.waiting_for", node_id=node_id):
         rollout = await lock_waiting(transaction, rollout_id=row["rollout_id"])
         if rollout is not None and await end_forgotten(transaction, rollout):

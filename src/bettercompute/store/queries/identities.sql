@@ -39,10 +39,10 @@ SELECT id FROM commands
  WHERE node_id = :node_id AND (state = 1 OR state IN (2, 3, 4)) AND payload::text ~ '(_ref|Ref)": "[a-z]+://' LIMIT 1;
 
 -- name: identities.changes_ahead
--- other: read at every join; begins at the rollouts that can still start or retry a turn. References are found as above
+-- other: read when a node joins again; begins at the rollouts that can still start or retry a turn
 SELECT r.payload::text ~ '(_ref|Ref)": "[a-z]+://' AS names_secret, r.spec FROM rollouts r
  WHERE r.state IN ('running', 'paused', 'halted', 'failed') AND r.type IN ('command', 'drain', 'spec', 'follow')
-   AND (SELECT w.state IN ('waiting', 'running', 'failed') FROM workflows w
+   AND (SELECT w.state IN ('waiting', 'running', 'failed') AND NOT w.data ? 'excluded' FROM workflows w
          WHERE w.rollout_id = r.rollout_id AND w.subject = :node_id);
 
 -- name: identities.made_with_login

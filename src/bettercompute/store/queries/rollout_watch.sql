@@ -104,27 +104,31 @@ UPDATE workflows SET data = data || jsonb_build_object('reopened_ms', to_ms(comp
  WHERE rollout_id = :rollout_id AND state = 'succeeded' AND type = 'drain';
 
 -- name: rollout_watch.down_together
--- other: read once, when drained hosts fail. For each: the nodes of its site that the rollout has not changed, and
--- those of them that went down when it did. Agents on its own machine prove nothing. Both counts stop at `at_most`
+-- other: read once, when drained hosts fail. For each, two rows count the witnesses in its site, and those of them that
+-- went down when it did. One has the nodes without the change, and the other those whose change was `settled_ms` old
+-- by then. Agents on its own machine are no witnesses. Both counts stop at `at_most`
 WITH harmed AS MATERIALIZED (
   SELECT n.node_id, n.site, s.boot_id, coalesce(s.disconnected_at, s.seen_before_boot) AS down_at
     FROM nodes n JOIN node_sessions s USING (node_id) WHERE n.node_id = ANY (:node_ids::text[])),
-unchanged AS MATERIALIZED (
-  SELECT n.site, s.disconnected_at, s.seen_before_boot
+site_nodes AS MATERIALIZED (
+  SELECT n.node_id, n.site, s.boot_id, s.disconnected_at, s.seen_before_boot,
+         coalesce(w.data ->> 'phase', 'draining') <> 'draining' AS is_changed,
+         CASE WHEN w.data @> '{"phase": "returning"}' THEN at_ms((w.data ->> 'since_ms')::bigint) END AS changed_at
     FROM nodes n JOIN node_sessions s USING (node_id)
     LEFT JOIN workflows w ON w.rollout_id = :rollout_id AND w.subject = n.node_id
-   WHERE n.site IN (SELECT site FROM harmed) AND NOT EXISTS (SELECT FROM harmed WHERE harmed.boot_id = s.boot_id)
-     AND (n.state = 'connected' OR s.disconnected_at >= at_ms(:created_at_ms::bigint))
-     AND coalesce(w.data ->> 'phase', 'draining') = 'draining')
-SELECT h.node_id,
-       (SELECT count(*) FROM (SELECT FROM unchanged u WHERE u.site = h.site LIMIT :at_most::bigint) found) AS unchanged,
-       (SELECT count(*) FROM (
-          SELECT FROM unchanged u
-           WHERE u.site = h.site
-             AND (u.disconnected_at BETWEEN h.down_at - ms(:within_ms) AND h.down_at + ms(:within_ms)
-                  OR u.seen_before_boot BETWEEN h.down_at - ms(:within_ms) AND h.down_at + ms(:within_ms))
-           LIMIT :at_most::bigint) found) AS down
-  FROM harmed h;
+   WHERE n.site IN (SELECT site FROM harmed)
+     AND (n.state = 'connected' OR s.disconnected_at >= at_ms(:created_at_ms::bigint)))
+SELECT h.node_id, counted.witnesses, counted.down
+  FROM harmed h CROSS JOIN (VALUES (false), (true)) AS kind (is_changed)
+ CROSS JOIN LATERAL (
+   WITH witnesses AS NOT MATERIALIZED (
+     SELECT u.disconnected_at BETWEEN h.down_at - ms(:within_ms) AND h.down_at + ms(:within_ms)
+            OR u.seen_before_boot BETWEEN h.down_at - ms(:within_ms) AND h.down_at + ms(:within_ms) AS went_down
+       FROM site_nodes u
+      WHERE u.site = h.site AND u.node_id <> h.node_id AND (u.boot_id = h.boot_id) IS NOT TRUE
+        AND u.is_changed = kind.is_changed AND (NOT u.is_changed OR u.changed_at < h.down_at - ms(:settled_ms)))
+   SELECT (SELECT count(*) FROM (SELECT FROM witnesses LIMIT :at_most::bigint) found) AS witnesses,
+          (SELECT count(*) FROM (SELECT FROM witnesses WHERE went_down LIMIT :at_most::bigint) found) AS down) counted;
 
 -- name: rollout_watch.rebooted
 -- other: read at each step; begins at the nodes that have rebooted lately, not at the many changed ones. A command

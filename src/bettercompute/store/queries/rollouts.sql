@@ -67,9 +67,10 @@ SELECT r.rollout_id, r.type, r.kind, r.sections, r.skip_occupied, r.drain_select
   FROM rollouts r CROSS JOIN LATERAL (SELECT coalesce(nullif(r.changed_by, ''), r.created_by) AS leader) l
  WHERE r.rollout_id = ANY (:rollout_ids::text[]) ORDER BY r.rollout_id DESC;
 
--- name: rollouts.label_scope_of
+-- name: rollouts.label_scopes
 -- other: read when nodes are started
-SELECT label_scope::text AS labels FROM callers WHERE name = :leader AND label_scope IS NOT NULL;
+SELECT DISTINCT label.key, label.value FROM callers c, jsonb_each_text(c.label_scope) label
+ WHERE c.name IN (:created_by, :leader) ORDER BY label.key, label.value;
 
 -- name: rollouts.payload_and_spec
 -- other: read only when nodes are started, because it may be a megabyte in size
@@ -234,6 +235,13 @@ UPDATE workflows w
                 AND (n.state = 'connected' OR s.disconnected_at > compute_now() - ms(:offline_for_ms::bigint))))
     LIMIT :at_most::bigint))
 RETURNING w.command_id;
+
+-- name: rollouts.stop_retrying_node
+-- other: when a node is forgotten; the row's lock orders it with a retry. A rollout that has failed can be reopened
+UPDATE workflows w SET data = w.data || '{"excluded": true}'
+  FROM rollouts r
+ WHERE (r.ended_at IS NULL OR r.state = 'failed') AND w.rollout_id = r.rollout_id AND w.subject = :node_id
+   AND w.state IN ('running', 'failed') AND w.agent_id IS NULL;
 
 -- name: rollouts.waiting_for
 -- other: read when a node is forgotten
