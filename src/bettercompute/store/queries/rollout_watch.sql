@@ -106,7 +106,8 @@ UPDATE workflows SET data = data || jsonb_build_object('reopened_ms', to_ms(comp
 -- name: rollout_watch.down_together
 -- other: read once, when drained hosts fail. For each, two rows count the witnesses in its site, and those of them that
 -- went down when it did. One has the nodes without the change, and the other those whose change was `settled_ms` old
--- by then. Agents on its own machine are no witnesses. Both counts stop at `at_most`
+-- by then. Agents on its own machine are no witnesses. Both counts stop at `at_most`. A count that stays below it
+-- reads all candidates, so they are narrowed once for each site
 WITH harmed AS MATERIALIZED (
   SELECT n.node_id, n.site, s.boot_id, coalesce(s.disconnected_at, s.seen_before_boot) AS down_at
     FROM nodes n JOIN node_sessions s USING (node_id) WHERE n.node_id = ANY (:node_ids::text[])),
@@ -118,17 +119,33 @@ site_nodes AS MATERIALIZED (
     LEFT JOIN workflows w ON w.rollout_id = :rollout_id AND w.subject = n.node_id
    WHERE n.site IN (SELECT site FROM harmed)
      AND (n.state = 'connected' OR s.disconnected_at >= at_ms(:created_at_ms::bigint)))
-SELECT h.node_id, counted.witnesses, counted.down
-  FROM harmed h CROSS JOIN (VALUES (false), (true)) AS kind (is_changed)
+SELECT counted.node_id, counted.witnesses, counted.down
+  FROM (SELECT site, min(down_at) AS first_down_at, max(down_at) AS last_down_at FROM harmed GROUP BY site) outage
+ CROSS JOIN (VALUES (false), (true)) AS kind (is_changed)
  CROSS JOIN LATERAL (
-   WITH witnesses AS NOT MATERIALIZED (
-     SELECT u.disconnected_at BETWEEN h.down_at - ms(:within_ms) AND h.down_at + ms(:within_ms)
-            OR u.seen_before_boot BETWEEN h.down_at - ms(:within_ms) AND h.down_at + ms(:within_ms) AS went_down
-       FROM site_nodes u
-      WHERE u.site = h.site AND u.node_id <> h.node_id AND (u.boot_id = h.boot_id) IS NOT TRUE
-        AND u.is_changed = kind.is_changed AND (NOT u.is_changed OR u.changed_at < h.down_at - ms(:settled_ms)))
-   SELECT (SELECT count(*) FROM (SELECT FROM witnesses LIMIT :at_most::bigint) found) AS witnesses,
-          (SELECT count(*) FROM (SELECT FROM witnesses WHERE went_down LIMIT :at_most::bigint) found) AS down) counted;
+   WITH candidates AS MATERIALIZED (
+     SELECT * FROM site_nodes u
+      WHERE u.site = outage.site AND u.is_changed = kind.is_changed
+        AND (NOT u.is_changed OR u.changed_at < outage.last_down_at - ms(:settled_ms))
+      ORDER BY u.changed_at),
+   down_candidates AS MATERIALIZED (
+     SELECT * FROM candidates u
+      WHERE u.disconnected_at BETWEEN outage.first_down_at - ms(:within_ms) AND outage.last_down_at + ms(:within_ms)
+         OR u.seen_before_boot BETWEEN outage.first_down_at - ms(:within_ms) AND outage.last_down_at + ms(:within_ms))
+   SELECT h.node_id,
+          (SELECT count(*) FROM (
+             SELECT FROM candidates u
+              WHERE u.node_id <> h.node_id AND (u.boot_id = h.boot_id) IS NOT TRUE
+                AND (NOT u.is_changed OR u.changed_at < h.down_at - ms(:settled_ms))
+              LIMIT :at_most::bigint) found) AS witnesses,
+          (SELECT count(*) FROM (
+             SELECT FROM down_candidates u
+              WHERE u.node_id <> h.node_id AND (u.boot_id = h.boot_id) IS NOT TRUE
+                AND (NOT u.is_changed OR u.changed_at < h.down_at - ms(:settled_ms))
+                AND (u.disconnected_at BETWEEN h.down_at - ms(:within_ms) AND h.down_at + ms(:within_ms)
+                     OR u.seen_before_boot BETWEEN h.down_at - ms(:within_ms) AND h.down_at + ms(:within_ms))
+              LIMIT :at_most::bigint) found) AS down
+     FROM harmed h WHERE h.site = outage.site) counted;
 
 -- name: rollout_watch.rebooted
 -- other: read at each step; begins at the nodes that have rebooted lately, not at the many changed ones. A command
