@@ -155,3 +155,11 @@ async def test_a_crash_that_takes_agents_down_with_their_host_is_no_outage_of_th
 async def test_it_keeps_its_turn_as_the_canary_of_a_selector(patching):
     await patching.begin(["h1", "h2", "s1"], drain=False, canary="team=storage")
     assert await patching.sent() == ["s1"]
+
+
+async def test_but_not_if_its_host_is_a_canary_too(shop, patching):
+    await shop.ask("PATCH", "nodes/h1/labels", {"set": {"team": "storage"}})
+    await patching.begin(["h1", "h2", "s1"], drain=False, canary="team=storage", max_concurrency="1")
+    assert await patching.sent() == ["h1"]
+    await patching.end_command()
+    assert await patching.sent() == ["h2"]

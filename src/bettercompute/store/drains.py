@@ -114,9 +114,12 @@ async def is_disabled_by_rollout(queries: Queries, node_id: str) -> bool:
     return await queries.fetch_one("drains.disabled_by_rollout", node_id=node_id) is not None
 
 
-async def has_turn(queries: Queries, node_ids: Collection[str], *, rollout_id: str) -> bool:
-    """Return whether a rollout covers one of these hosts."""
-    return await queries.fetch_one("drains.has_turn", rollout_id=rollout_id, node_ids=list(node_ids)) is not None
+async def has_turn(queries: Queries, node_ids: Collection[str], *, rollout_id: str, as_canary: bool = False) -> bool:
+    """Return whether a rollout covers one of these hosts. `as_canary`: only its canaries count."""
+    row = await queries.fetch_one(
+        "drains.has_turn", rollout_id=rollout_id, node_ids=list(node_ids), as_canary=as_canary
+    )
+    return row is not None
 
 
 async def has_rebooted_since(queries: Queries, *, command_id: str | None) -> bool:

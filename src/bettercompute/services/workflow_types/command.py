@@ -134,13 +134,13 @@ async def _skip_nodes_beside_hosts(
     context: ServiceContext, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
 ) -> bool:
     """Leave a machine's reboot to its host's turn, so that the VMs go down once. Return whether any was left."""
-    # Nothing could replace a canary that a selector has chosen.
-    replaceable_ids = [node.subject for node in nodes if not (node.canary and rollout.canaries_named)]
-    beside = await hosts_beside(transaction, replaceable_ids)
+    # A canary that a selector has chosen gets no replacement, so it yields only to a host that is a canary too.
+    named_ids = {node.subject for node in nodes if node.canary and rollout.canaries_named}
+    beside = await hosts_beside(transaction, [node.subject for node in nodes])
     messages = {
         node_id: HOST_HAS_TURN
         for node_id, host_ids in beside.items()
-        if await drains.has_turn(transaction, host_ids, rollout_id=rollout.rollout_id)
+        if await drains.has_turn(transaction, host_ids, rollout_id=rollout.rollout_id, as_canary=node_id in named_ids)
     }
     return await _skip_as_in_use(context, transaction, rollout, nodes, messages=messages)
 

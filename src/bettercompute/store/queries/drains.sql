@@ -49,7 +49,8 @@ SELECT node_id FROM capacity WHERE node_id = :node_id AND disabled_by_rollout;
 
 -- name: drains.has_turn
 -- other: read; one of these hosts that the rollout covers
-SELECT subject FROM workflows WHERE rollout_id = :rollout_id AND subject = ANY (:node_ids::text[]) LIMIT 1;
+SELECT subject FROM workflows
+ WHERE rollout_id = :rollout_id AND subject = ANY (:node_ids::text[]) AND (canary OR NOT :as_canary::boolean) LIMIT 1;
 
 -- name: drains.rebooted_since
 -- other: read
