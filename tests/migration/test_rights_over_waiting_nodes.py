@@ -1,5 +1,6 @@
 """A node that waits for its turn in a rollout gives nobody more than their token allows. The test plays the hosts."""
 
+import asyncio
 from functools import partial
 
 import pytest
@@ -60,6 +61,28 @@ async def test_nor_that_of_a_node_whose_failed_turn_can_be_retried(shop, patchin
     await fail_script_on_n1(shop, patching)
     with pytest.raises(Refused, match="gets a secret through a rollout"):
         await replace_n1(shop)
+
+
+@pytest.mark.parametrize("change", ["rollouts SET held = true", "workflows SET reason = 'lost'"])
+async def test_a_failed_turn_that_no_retry_repeats_protects_no_node_id(shop, patching, change):
+    await fail_script_on_n1(shop, patching)
+    await shop.database.query(f"UPDATE {change} WHERE rollout_id IS NOT NULL")
+    await replace_n1(shop)
+
+
+async def test_a_node_is_forgotten_while_a_step_gives_up_on_it(shop, patching):
+    """A step locks the turn and then its command, and the removal does so in the other order."""
+    await fail_script_on_n1(shop, patching)
+    await shop.ask("POST", "commands", {"kind": "node.reboot", "nodes": ["n1"]})
+    is_waiting = "SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))"
+    async with shop.database.transaction() as step:
+        await step.query("SELECT FROM workflows WHERE subject = 'n1' FOR NO KEY UPDATE")
+        removal = asyncio.create_task(shop.ask("DELETE", "nodes/n1"))
+        while not removal.done() and not await step.query(is_waiting):  # noqa: ASYNC110 - polls the database
+            await asyncio.sleep(0.01)
+        await step.query("SELECT FROM commands WHERE node_id = 'n1' FOR NO KEY UPDATE")
+    await removal
+    assert not await shop.database.query("SELECT FROM nodes WHERE node_id = 'n1'")
 
 
 @pytest.mark.parametrize(("is_forgotten", "scripts"), [(False, ["n1"]), (True, [])])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from bettercompute import telemetry
@@ -81,8 +82,10 @@ async def forget(context: ServiceContext, *, node_id: str, forgotten_by: str, re
 
     Refuses a node that has a session or instances.
     """
-    async with context.database.transaction() as transaction:
-        return await forget_in(context, transaction, node_id=node_id, forgotten_by=forgotten_by, reason=reason)
+    # A rollout's step locks the node's turn before its command, and this does the reverse, so they can deadlock.
+    return await context.database.retrying(
+        partial(forget_in, context, node_id=node_id, forgotten_by=forgotten_by, reason=reason)
+    )
 
 
 async def forget_in(

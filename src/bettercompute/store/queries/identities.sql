@@ -39,11 +39,14 @@ SELECT id FROM commands
  WHERE node_id = :node_id AND (state = 1 OR state IN (2, 3, 4)) AND payload::text ~ '(_ref|Ref)": "[a-z]+://' LIMIT 1;
 
 -- name: identities.changes_ahead
--- other: read when a node joins again; begins at the rollouts that can still start or retry a turn
+-- other: read when a node joins again; begins at the rollouts that can still start or retry a turn. A failed turn
+-- counts only if `rollouts.retry_failed` would take it, which is refused for commands that approvers have signed
 SELECT r.payload::text ~ '(_ref|Ref)": "[a-z]+://' AS names_secret, r.spec FROM rollouts r
  WHERE r.state IN ('running', 'paused', 'halted', 'failed') AND r.type IN ('command', 'drain', 'spec', 'follow')
-   AND (SELECT w.state IN ('waiting', 'running', 'failed') AND NOT w.data ? 'excluded' FROM workflows w
-         WHERE w.rollout_id = r.rollout_id AND w.subject = :node_id);
+   AND (SELECT w.state IN ('waiting', 'running')
+               OR w.state = 'failed' AND NOT r.held AND NOT w.data ? 'excluded' AND w.superseded_by = ''
+                  AND w.reason NOT IN ('cancelled', 'lost', 'unstable', 'unhealthy')
+          FROM workflows w WHERE w.rollout_id = r.rollout_id AND w.subject = :node_id);
 
 -- name: identities.made_with_login
 -- other: read; like identities.made_by_admin
