@@ -29,7 +29,7 @@ def test_the_doctor_is_green_on_a_fresh_stack(one_node: Stack) -> None:
     done = one_node.run("doctor", "--json", check=False)
     found = json.loads(done.stdout)
     assert [check for check in found["checks"] if check["level"] != "ok"] == []
-    assert (done.returncode, found["level"], len(found["checks"])) == (0, "ok", 79)
+    assert (done.returncode, found["level"], len(found["checks"])) == (0, "ok", 81)
     table = one_node.run("doctor", "db.migrations", "pki.quorum-lag").stdout.splitlines()
     assert [line.split("\t")[:2] for line in table] == [
         ["check", "level"], ["db.migrations", "ok"], ["pki.quorum-lag", "ok"]

@@ -442,7 +442,8 @@ async def test_a_renewal_says_how_the_gateway_is(rig):
     life = rig.gateway.incarnation
     assert life is not None
     life.renew_now()
-    await rig.until_query("SELECT FROM leases WHERE clock_offset_ms IS NOT NULL")
+    # A renewal may come before the first reading of the revocations.
+    await rig.until_query("SELECT FROM leases WHERE revocations_age_ms IS NOT NULL")
     [row] = await rig.database.query("SELECT clock_offset_ms, revocations_age_ms, serving_not_after FROM leases")
     assert abs(row["clock_offset_ms"]) < 5_000
     assert 0 <= row["revocations_age_ms"] < 60_000

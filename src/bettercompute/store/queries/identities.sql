@@ -42,7 +42,8 @@ SELECT id FROM commands
 -- other: read when a node joins again; begins at the rollouts that can still start or retry a turn. A failed turn
 -- counts only if `rollouts.retry_failed` would take it, which is refused for commands that approvers have signed
 SELECT r.payload::text ~ '(_ref|Ref)": "[a-z]+://' AS names_secret, r.spec FROM rollouts r
- WHERE r.state IN ('running', 'paused', 'halted', 'failed') AND r.type IN ('command', 'drain', 'spec', 'follow')
+ WHERE (r.ended_at IS NULL OR r.state = 'failed') AND r.state <> 'cancelled'
+   AND r.type IN ('command', 'drain', 'spec', 'follow')
    AND (SELECT w.state IN ('waiting', 'running')
                OR w.state = 'failed' AND NOT r.held AND NOT w.data ? 'excluded' AND w.superseded_by = ''
                   AND w.reason NOT IN ('cancelled', 'lost', 'unstable', 'unhealthy')
