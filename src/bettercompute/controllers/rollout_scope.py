@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from bettercompute.delivery.selectors import Requirement
-from bettercompute.rollouts.workflows import WorkflowState
+from bettercompute.rollouts.workflows import OUT_OF_SCOPE, WorkflowState
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.workflow_types.work import ACTOR, cancel_commands
 from bettercompute.store import nodes, rollouts
@@ -35,7 +35,7 @@ async def skip_nodes_outside(
         return False
     message = "the node no longer has the labels that the rollout's token is limited to"
     skipped = [
-        EndedNode(workflow_id=node.workflow_id, state=WorkflowState.SKIPPED, reason="out-of-scope", message=message)
+        EndedNode(workflow_id=node.workflow_id, state=WorkflowState.SKIPPED, reason=OUT_OF_SCOPE, message=message)
         for node in outside
     ]
     await rollouts.end_workflows(transaction, rollout, skipped)

@@ -150,6 +150,8 @@ SPEC_UNCHANGED: Final = "the node's spec already had this change"
 # The reasons for skipping a node for which a newer change replaces this one, or that an operator has taken out.
 SUPERSEDED: Final = "superseded"
 EXCLUDED: Final = "excluded"
+# The reason for skipping a node that has lost a label that the rollout's token is limited to.
+OUT_OF_SCOPE: Final = "out-of-scope"
 
 _NOT_CONVERGING: Final = frozenset({messages.SECTION_CONVERGENCE_FAILED, messages.SECTION_CONVERGENCE_UNSUPPORTED})
 
