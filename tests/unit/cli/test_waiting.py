@@ -83,6 +83,8 @@ class InProgress(dict):
             return {}
         if name.endswith("_ms"):
             return 3_600_000
+        if name in {"vcpus", "memory_bytes", "disk_bytes"}:
+            return 2
         if name.endswith(("_at", "_until")):
             return NOW
         return "x" if name.endswith(("id", "name")) or name == "prefix" else ""
