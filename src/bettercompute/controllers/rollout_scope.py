@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from bettercompute.delivery.selectors import Requirement
-from bettercompute.rollouts.workflows import OUT_OF_SCOPE, WorkflowState
+from bettercompute.rollouts.workflows import OUT_OF_SCOPE
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.workflow_types.work import ACTOR, cancel_commands
+from bettercompute.services.workflow_types.command import skip_nodes
 from bettercompute.store import nodes, rollouts
 from bettercompute.store.database import Transaction
-from bettercompute.store.rollouts import EndedNode, ReadyNode, StoredRollout
+from bettercompute.store.rollouts import ReadyNode, StoredRollout
 
 __all__: list[str] = []
 
@@ -30,16 +30,9 @@ async def skip_nodes_outside(
     outside_ids: set[str] = set()
     for key, value in labels:  # one by one, because the two scopes may have the same key
         outside_ids.update(await nodes.outside(transaction, [Requirement(key=key, values=(value,))], node_ids=node_ids))
-    outside = [node for node in ready if node.subject in outside_ids]
-    if not outside:
+    if not outside_ids:
         return False
-    message = "the node no longer has the labels that the rollout's token is limited to"
-    skipped = [
-        EndedNode(workflow_id=node.workflow_id, state=WorkflowState.SKIPPED, reason=OUT_OF_SCOPE, message=message)
-        for node in outside
-    ]
-    await rollouts.end_workflows(transaction, rollout, skipped)
-    held_command_ids = [node.command_id for node in outside if node.command_id is not None]
-    await cancel_commands(context, transaction, held_command_ids, asked_by=ACTOR, why=message)
+    messages = dict.fromkeys(outside_ids, "the node lacks a label that the rollout's token is limited to")
+    await skip_nodes(context, transaction, rollout, ready, reason=OUT_OF_SCOPE, messages=messages)
     await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
     return True

@@ -127,7 +127,7 @@ async def _skip_occupied(
 ) -> bool:
     """Skip the nodes that have got a customer since the rollout began. Return whether there were any."""
     usage = await _describe_occupied(transaction, [node.subject for node in nodes])
-    return await _skip_as_in_use(context, transaction, rollout, nodes, messages=usage)
+    return await skip_nodes(context, transaction, rollout, nodes, reason=IN_USE, messages=usage)
 
 
 async def _skip_nodes_beside_hosts(
@@ -142,29 +142,31 @@ async def _skip_nodes_beside_hosts(
         for node_id, host_ids in beside.items()
         if await drains.has_turn(transaction, host_ids, rollout_id=rollout.rollout_id, as_canary=node_id in named_ids)
     }
-    return await _skip_as_in_use(context, transaction, rollout, nodes, messages=messages)
+    return await skip_nodes(context, transaction, rollout, nodes, reason=IN_USE, messages=messages)
 
 
-async def _skip_as_in_use(
+async def skip_nodes(
     context: ServiceContext,
     transaction: Transaction,
     rollout: StoredRollout,
     nodes: Sequence[ReadyNode],
     *,
+    reason: str,
     messages: Mapping[str, str],
 ) -> bool:
-    """Skip those of `nodes` whose id has a message. Return whether there were any."""
-    in_use = [node for node in nodes if node.subject in messages]
+    """Skip those of `nodes` whose id has a message, and cancel their held commands. Return whether there were any."""
+    chosen = [node for node in nodes if node.subject in messages]
     skipped = [
         EndedNode(
-            workflow_id=node.workflow_id, state=WorkflowState.SKIPPED, reason=IN_USE, message=messages[node.subject]
+            workflow_id=node.workflow_id, state=WorkflowState.SKIPPED, reason=reason, message=messages[node.subject]
         )
-        for node in in_use
+        for node in chosen
     ]
     await rollouts.end_workflows(transaction, rollout, skipped)
-    held_command_ids = [node.command_id for node in in_use if node.command_id is not None]
-    await cancel_commands(context, transaction, held_command_ids, asked_by=ACTOR, why="its node is in use")
-    return bool(in_use)
+    held_command_ids = [node.command_id for node in chosen if node.command_id is not None]
+    why = "its node is in use" if reason == IN_USE else f"its node was skipped as {reason}"
+    await cancel_commands(context, transaction, held_command_ids, asked_by=ACTOR, why=why)
+    return bool(chosen)
 
 
 async def fail_incapable(
