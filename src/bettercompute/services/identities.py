@@ -7,14 +7,16 @@ temporarily denied sessions. A *ramdisk* is the network-booted system that inspe
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
 from bettercompute.pki.identity import ROLE_NODE
 from bettercompute.protocol import messages
 from bettercompute.protocol.references import references_in
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.store import approvers, identities, nodes, secrets, specs
+from bettercompute.store import approvers, identities, machines, nodes, secrets, specs
 from bettercompute.store.database import Transaction
+from bettercompute.store.nodes import JoinedNode
 
 __all__ = ["ENDINGS_PER_HOUR_MAX", "check_replacement", "count_ending"]
 
@@ -56,6 +58,26 @@ async def check_replacement(transaction: Transaction, *, node_id: str, granted_b
         )
     if exists:
         await count_ending(transaction, node_id=node_id)
+
+
+async def with_customer_control(transaction: Transaction, node: JoinedNode) -> JoinedNode:
+    """Mark a joining node as a customer's if its machine is rented. Refuse it in the place of another party's node.
+
+    Whoever made its token, it would inherit that node's spec, its open commands and its turns in rollouts. A revoked
+    node may be an earlier customer's, so it must be forgotten too.
+    """
+    is_rented = any(machine.tenant for machine in await machines.summaries(transaction, names=[node.node_id]))
+    if not (is_rented or node.tenant_controlled):
+        return node
+    await nodes.lock_session(transaction, node_id=node.node_id)
+    old = await nodes.get(transaction, node_id=node.node_id)
+    if old is not None and (not old.tenant_controlled or old.revoked_at_ms is not None):
+        raise refuse(
+            Reason.ACCESS_DENIED,
+            f"a customer controls this machine, and it would get what was meant for the old node {node.node_id}: run "
+            f"`better-compute nodes forget {node.node_id}`, and join again",
+        )
+    return replace(node, tenant_controlled=True)
 
 
 async def _inherited_duty(transaction: Transaction, *, node_id: str, role: str) -> str:

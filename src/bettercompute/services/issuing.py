@@ -18,6 +18,7 @@ from bettercompute.pki.identity import NodeIdentity, agent_role, identity_of
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import join_response_input, sha256, trust_bundle_input
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import identities
 from bettercompute.services.installation import Installation
 from bettercompute.services.keys import KeySource, ServiceKeys
 from bettercompute.store import certificates as stored_certificates
@@ -101,6 +102,7 @@ class Issuer:
         `source` is the IP address that it connects from.
         `allowed_kinds` limits the kinds of command that the node gets. None: all that its role allows.
         """
+        node = await identities.with_customer_control(transaction, node)
         generation = await nodes.insert_joined(transaction, node)
         if generation > 1:
             await stored_certificates.revoke_generation(

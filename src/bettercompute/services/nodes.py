@@ -40,11 +40,18 @@ async def unlock(context: ServiceContext, *, node_id: str, unlocked_by: str) -> 
 async def revoke(context: ServiceContext, *, node_id: str, revoked_by: str, reason: str = "") -> RevokedWork:
     """End the node's identity: its session, its certificates and its unsent commands. The machine may join again."""
     async with _node_transaction(context, node_id) as transaction:
-        # Refuses above the hourly limit on revoking, forgetting and replacing nodes.
-        await identities.count_ending(transaction, node_id=node_id)
-        # Remove the node from the peers of all private networks.
-        await private_networks.set_host(transaction, node_id, network_ids=())
-        return await revoke_in(context, transaction, node_id=node_id, revoked_by=revoked_by, reason=reason)
+        return await revoke_counted(context, transaction, node_id=node_id, revoked_by=revoked_by, reason=reason)
+
+
+async def revoke_counted(
+    context: ServiceContext, transaction: Transaction, *, node_id: str, revoked_by: str, reason: str
+) -> RevokedWork:
+    """Do all that `revoke` does, in the transaction of a caller who has locked the node's session."""
+    # Refuses above the hourly limit on revoking, forgetting and replacing nodes.
+    await identities.count_ending(transaction, node_id=node_id)
+    # Remove the node from the peers of all private networks.
+    await private_networks.set_host(transaction, node_id, network_ids=())
+    return await revoke_in(context, transaction, node_id=node_id, revoked_by=revoked_by, reason=reason)
 
 
 async def revoke_in(

@@ -239,6 +239,11 @@ async def attachments(
     return [Attachment(**dict(row)) for row in rows]
 
 
+async def hosts_with_unreleased(queries: Queries, *, node_ids: Collection[str]) -> list[str]:
+    """Return those of these nodes that may still write to a disk."""
+    return [row["node_id"] for row in await queries.fetch("pool_disks.hosts_with_unreleased", node_ids=list(node_ids))]
+
+
 async def put_attachment(transaction: Transaction, attachment: Attachment) -> None:
     """Store an attachment without its key. This does not make the controller send the disk, as `change` does."""
     names = ("ceph_user", "disk_id", "allocation_id", "node_id", "address", "released")

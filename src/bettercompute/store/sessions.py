@@ -198,6 +198,7 @@ def _hello_facts(row: Row, lookup: HelloLookup) -> HelloFacts:
             conditions=frozenset(row["conditions"]),
             lock=lock,
             revocation=revocation,
+            tenant_controlled=bool(row["tenant_controlled"]),
         ),
         commands=tuple(map(_command_in_flight, row["commands"])),
         inventory_hashes=dict(row["sections"]),

@@ -84,11 +84,18 @@ class Rig:
         role: str | None = "node",
         trust_domain: str = "bc.local",
         lifetime_ms: int = certificates.NODE_LIFETIME_MS,
+        tenant_controlled: bool = False,
     ) -> Node:
         leaf = certificates.make_node_leaf(
             self.node_ca,
             public_key=self.node_key.public_key(),
-            identity=NodeIdentity(trust_domain=trust_domain, site="default", node_id=node_id, role=role),
+            identity=NodeIdentity(
+                trust_domain=trust_domain,
+                site="default",
+                node_id=node_id,
+                role=role,
+                tenant_controlled=tenant_controlled,
+            ),
             serial=self.world.ids.random_bytes(16),
             now_ms=self.world.clock.now_ms(),
             lifetime_ms=lifetime_ms,

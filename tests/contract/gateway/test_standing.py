@@ -187,3 +187,15 @@ async def test_a_rejoined_node_is_served_however_old_the_picture_of_the_gateway(
     served = await rig.connect(anew)
     await rig.gateway.revocations.read()
     assert served.call.status is None
+
+
+async def test_a_customers_machine_gets_no_session_as_the_node_that_a_restore_has_brought_back(rig: Rig) -> None:
+    await rig.add_node("node-a")
+    customers = rig.make_node("node-a", tenant_controlled=True)  # issued after the backup
+    daemon = await rig.dial(customers)
+    daemon.say_hello()
+    _, reason, message = await daemon.end()
+    assert reason == "not-joined"
+    assert "nodes forget node-a" in message
+    await rig.database.query("UPDATE nodes SET tenant_controlled = true")
+    assert (await rig.connect(customers)).call.status is None

@@ -137,6 +137,10 @@ class MadeUpRack:
         await publish_trust(database, keys=load_service_keys(folder), installation=installation, world=world)
         signing = worker_signing(folder, world=world)
         rack = cls(ServiceContext(database=database, world=world, trust_domain=DOMAIN, signing=signing), folder)
+        await database.query(
+            "INSERT INTO api_tokens (token_id, name, sha256, role, created_by) "
+            "VALUES ('anna', 'anna', sha256('anna'), 'admin', 'tests')"
+        )
         await rack.connect(AGENT, role="site")
         for number in range(1, count + 1):
             mac = f"52:54:00:00:{number >> 8:02x}:{number & 255:02x}"

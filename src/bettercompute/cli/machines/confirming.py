@@ -41,7 +41,7 @@ def confirm(
     """Confirm whose data machines hold after a database restore. No disk is written.
 
     Without --owner and --no-owner, each machine is as `machines list` shows it. So confirm those first that have
-    changed since the backup.
+    changed since the backup. A new --owner revokes the nodes that were on the machines.
 
     \b
     Examples:

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.workflows import ON_MACHINES
+from bettercompute.services import nodes as node_services
 from bettercompute.services import owners
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.machines import bmc_passwords, lookup, occupants, rentals, tenants, write_offs
@@ -76,6 +77,8 @@ async def confirm(
         return confirmed
     await machines.confirm(transaction, names=names)
     await _record_reassigned(transaction, list(reassigned), tenant=tenant, asked_by=asked_by)
+    if tenant:
+        await _revoke_old_nodes(context, transaction, list(reassigned), tenant=tenant, asked_by=asked_by)
     for machine in reassigned.values():
         await rentals.begin(context, transaction, machine, tenant=tenant)
     # Workflows log in to BMCs too, and the processes that run them have no key to derive a password with.
@@ -136,6 +139,21 @@ async def _check_reassigned(queries: Queries, reassigned: Sequence[MachineSummar
             },
             cure="confirm it without --owner, or first revoke that node",
         )
+
+
+async def _revoke_old_nodes(
+    context: ServiceContext, transaction: Transaction, names: Sequence[str], *, tenant: str, asked_by: str
+) -> None:
+    """Revoke the former party's nodes: the tenant may have their keys, and would get their scripts and secrets.
+
+    They are not forgotten, because a restored database may still list instances on them.
+    """
+    reason = f"its machine went to {tenant}"
+    for node in await occupants.nodes_on(transaction, await machines.named(transaction, names=names)):
+        if node.revoked_at_ms is None and await nodes.lock_session(transaction, node_id=node.node_id):
+            await node_services.revoke_counted(
+                context, transaction, node_id=node.node_id, revoked_by=asked_by, reason=reason
+            )
 
 
 async def _record_reassigned(transaction: Transaction, names: Sequence[str], *, tenant: str, asked_by: str) -> None:

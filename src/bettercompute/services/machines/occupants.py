@@ -8,17 +8,17 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from bettercompute.pki.identity import ROLE_NODE
+from bettercompute.pki.identity import ROLE_NODE, ROLE_RAMDISK
 from bettercompute.protocol import messages
 from bettercompute.services import occupancy
 from bettercompute.services.machines.lookup import refuse_each
 from bettercompute.store import machines as stored_machines
 from bettercompute.store import nodes
 from bettercompute.store.database import Queries
-from bettercompute.store.machines import MachineSummary, NewMachine
+from bettercompute.store.machines import Machine, MachineSummary, NewMachine
 from bettercompute.store.nodes import Node
 
-__all__ = ["check_names", "in_use"]
+__all__ = ["check_names", "in_use", "named_node", "nodes_on"]
 
 
 async def check_names(
@@ -53,6 +53,25 @@ async def in_use(queries: Queries, machines: Sequence[MachineSummary]) -> dict[s
     """Return the reason for each machine that is in use, by name."""
     found = await occupancy.of_machines(queries, machines)
     return {name: usage.describe() for name, usage in found.items() if usage.is_in_use}
+
+
+async def named_node(queries: Queries, machine: Machine) -> Node | None:
+    """Return the node with the machine's name, unless it is ours and joined from other hardware."""
+    node = await nodes.get(queries, node_id=machine.name)
+    if node is not None and (node.tenant_controlled or _is_on(node, machine, machine.hardware)):
+        return node
+    return None
+
+
+async def nodes_on(queries: Queries, machines: Sequence[Machine]) -> list[Node]:
+    """Return the nodes that were installed on these machines, under the machine's name or another, sorted by id."""
+    claimants = await stored_machines.claimants(queries, mac_addresses=[machine.mac_address for machine in machines])
+    found = await nodes.get_many(queries, node_ids=sorted({claimant.node_id for claimant in claimants}))
+    by_id = {node.node_id: node for node in found if node.role != ROLE_RAMDISK}
+    for machine in machines:
+        if (node := await named_node(queries, machine)) is not None:
+            by_id[node.node_id] = node
+    return [by_id[node_id] for node_id in sorted(by_id)]
 
 
 def _is_on(node: Node, machine: NewMachine, inspection: messages.NodeInventory | None) -> bool:

@@ -35,7 +35,7 @@ from bettercompute.services.machines.requests import (
     Start,
     WipeLevel,
 )
-from bettercompute.store import images
+from bettercompute.store import images, pool_disks
 from bettercompute.store import machines as stored_machines
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.images import Image
@@ -83,7 +83,7 @@ async def plan(context: ServiceContext, transaction: Transaction, request: Machi
         tenants.check_machines(confirmed if are_named else machines, tenant=request.tenant)
     if are_named:
         await _refuse_in_use(transaction, request.action, skipped)
-    await _check_machines(transaction, request.action, machines, occupancies)
+    await _check_machines(transaction, request, machines, occupancies)
     await bmc_passwords.check_not_refused(transaction, machines)
     agent_ids = await _require_agents(transaction, machines, occupancies)
     disks = {} if request.action in _READ_ONLY_ACTIONS else _choose_disks(request, machines)
@@ -267,13 +267,13 @@ async def _get_locked_image(transaction: Transaction, name: str) -> Image | None
 
 
 async def _check_machines(
-    queries: Queries, action: Action, machines: Sequence[Machine], occupancies: Mapping[str, Occupancy]
+    queries: Queries, request: MachineRequest, machines: Sequence[Machine], occupancies: Mapping[str, Occupancy]
 ) -> None:
     names = [machine.name for machine in machines]
     await lookup.check_idle(queries, names)
     inspections = {machine.name: machine.hardware for machine in machines if machine.hardware is not None}
     await check_names(queries, machines, inspections=inspections)
-    if action in _READ_ONLY_ACTIONS:
+    if request.action in _READ_ONLY_ACTIONS:
         return
     refuse_each(
         "not-inspected",
@@ -284,6 +284,21 @@ async def _check_machines(
         "has-instances",
         {name: occupancies[name].describe() for name in names if occupancies[name].is_hosting},
         cure="migrate them away with `better-compute capacity drain NODE`, or give them up with `capacity lost NODE`",
+    )
+    if request.tenant and request.with_bcd:
+        await _check_old_nodes_can_be_forgotten(queries, names)
+
+
+async def _check_old_nodes_can_be_forgotten(queries: Queries, names: Sequence[str]) -> None:
+    """Refuse before a disk is written, because the customer's node cannot join while the old one has its name."""
+    refuse_each(
+        "cannot-join",
+        {
+            name: "its old node may still write to disks in a storage pool, so it cannot be forgotten for the "
+            f"customer's node: deploy when it is fenced, which `better-compute capacity lost {name} --why REASON` "
+            "requests"
+            for name in await pool_disks.hosts_with_unreleased(queries, node_ids=names)
+        },
     )
 
 

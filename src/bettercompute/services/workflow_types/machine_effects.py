@@ -41,7 +41,7 @@ from bettercompute.services.attestors import provisioned
 from bettercompute.services.commands import planned
 from bettercompute.services.commands.planned import PlannedCommand
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.machines import bmcs, rentals, write_offs
+from bettercompute.services.machines import bmcs, occupants, rentals, write_offs
 from bettercompute.services.machines.erasures import read as read_erasure
 from bettercompute.services.machines.requests import ERASING
 from bettercompute.services.workflow_types.machine_commands import REBOOT_KIND, Terms, for_bmc
@@ -182,7 +182,7 @@ class Effects:
             case Effect.MARK_FAILED:
                 await self._set_state(MachineState.FAILED)
             case Effect.FORGET_NODE:
-                await self._forget_node()
+                await self._forget_old_nodes()
             case Effect.TRY_CONSOLE:
                 await self._open_console()
                 await self._send(self.terms.check(workflow, print_mark=True), within_ms=_WRITE_SENT_WITHIN_MS)
@@ -436,9 +436,15 @@ class Effects:
         target = self.running.workflow.target
         return target.node_id if target.has_node or target.rented else ""
 
-    async def _forget_node(self) -> None:
-        if not (node_id := self._old_node_id()):
-            return
+    async def _forget_old_nodes(self) -> None:
+        """Forget the node that the plan has found, and the one whose name a tenant's system takes. They may differ."""
+        node_ids = {self._old_node_id()} - {""}
+        if self.terms.tenant and await occupants.named_node(self.transaction, await self._machine()) is not None:
+            node_ids.add(self.running.workflow.name)
+        for node_id in sorted(node_ids):
+            await self._forget_node(node_id)
+
+    async def _forget_node(self, node_id: str) -> None:
         name = self.running.workflow.name
         tenant = self.terms.tenant
         try:

@@ -50,6 +50,8 @@ def decide(facts: HelloFacts, hello: messages.Hello) -> HelloPlan | HelloRefusal
                 f"node {hello.node_id} has not joined here: join it with a token (`better-compute join-tokens create`)",
             )
         )
+    if (refusal := _refused_customer(facts)) is not None:
+        return refusal
     lock = node_locks.in_force(facts.node.lock, now_ms=facts.now_ms)
     if lock is not None:
         return HelloRefusal(
@@ -69,6 +71,21 @@ def decide(facts: HelloFacts, hello: messages.Hello) -> HelloPlan | HelloRefusal
     if verdict.quarantine:
         return hello_events.quarantined(facts, row, hello, verdict)
     return _plan(facts, row, hello, verdict)
+
+
+def _refused_customer(facts: HelloFacts) -> HelloRefusal | None:
+    """Return the refusal of a customer's machine that has the id of one of our nodes, whose work it would get.
+
+    A restored database lists our old node again, and accepts the certificates that were issued after its backup.
+    """
+    if not facts.certificate.tenant_controlled or facts.node.tenant_controlled:
+        return None
+    node_id = facts.certificate.node_id
+    message = (
+        f"a customer controls this machine, but node {node_id} is recorded as the provider's own: run `better-compute "
+        f"nodes forget {node_id}`, and join it with a new token"
+    )
+    return HelloRefusal(refuse(Reason.NOT_JOINED, message))
 
 
 def _refused_certificate(facts: HelloFacts) -> HelloRefusal | None:

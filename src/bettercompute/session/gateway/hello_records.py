@@ -97,6 +97,7 @@ class NodeFacts:
     """An operator's lock. It may have expired."""
     revocation: Revocation | None = None
     """An operator's revocation of the current identity."""
+    tenant_controlled: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

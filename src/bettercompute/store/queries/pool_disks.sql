@@ -108,6 +108,11 @@ SELECT ceph_user, disk_id, allocation_id, node_id, address, released, sealed_key
  WHERE disk_id = ANY (:disk_ids::text[]) OR allocation_id = ANY (:allocation_ids::text[]) OR node_id = :node_id
  ORDER BY ceph_user;
 
+-- name: pool_disks.hosts_with_unreleased
+-- other: read when machines are deployed for a customer
+SELECT DISTINCT a.node_id FROM pool_attachments a JOIN nodes n USING (node_id)
+ WHERE a.node_id = ANY (:node_ids::text[]) AND NOT a.released ORDER BY a.node_id;
+
 -- name: pool_disks.put_attachment
 -- other: under the disk's lock; a release is never taken back
 INSERT INTO pool_attachments AS a (ceph_user, disk_id, allocation_id, node_id, address, released)
