@@ -3,6 +3,7 @@
 import pytest
 
 from bettercompute.daemon.instances.migration.handover import RELEASED
+from bettercompute.protocol import messages
 from bettercompute.protocol.capabilities import SCRIPT
 from bettercompute.store import conditions
 from tests.instances.migrating_hosts import hosts  # noqa: F401 - a fixture
@@ -257,3 +258,52 @@ async def test_an_outage_disables_no_site_that_is_patched_already(shop, patching
         await shop.turn_to(shop.now_ms + 1_000 * apart_s)
     await patching.work(after_s=660)
     assert (await patching.state(), await patching.enabled()) == ("halted", enabled)
+
+
+async def halt_after_patching_h1(patching):
+    await patching.stop_web()
+    await patching.begin_script(["h1", "h2", "old"], watch_ms=60_000)
+    await patching.end_script("h1", 5)
+    await patching.work(after_s=300)
+    await patching.end_check()
+    await patching.end_script("h2", 6, "exit-code")
+    await patching.work(after_s=3_600)
+    assert (await patching.state(), await patching.node()) == ("halted", "succeeded : ")
+
+
+async def run_script_on_h1(patching, *, state, reason=""):
+    """Begin a rollout whose script announces a reboot in a minute. With the state 4, the script still runs."""
+    await patching.begin_script(["h1"], watch_ms=1_800_000, timeout_ms=3_600_000)
+    await patching.shop.database.query(
+        "UPDATE commands SET sent_boot_id = 'h1', state = $1::int, reason = $2,"
+        " result = CASE WHEN $1::int > 4 THEN $3::bytea END,"
+        " dispatched_at = compute_now(), finished_at = CASE WHEN $1::int > 4 THEN compute_now() END"
+        " WHERE node_id = 'h1' AND state = 1 AND kind = 'script.root'",
+        state,
+        reason,
+        messages.ScriptResult(reboot_in_ms=60_000).SerializeToString(),
+    )
+    await patching.work()
+
+
+@pytest.mark.parametrize(("state", "reason"), [(4, ""), (5, ""), (6, "exit-code")])
+async def test_the_slow_reboot_of_a_later_rollout_fails_no_host(shop, hosts, patching, state, reason):
+    await halt_after_patching_h1(patching)
+    later = Patching(shop, hosts)
+    await run_script_on_h1(later, state=state, reason=reason)
+    await later.work(after_s=60)
+    await disconnect(shop, "h1")
+    await later.work(after_s=12 * 60)
+    assert (await patching.node()).startswith("succeeded")
+    for _ in range(2):
+        await later.work(after_s=2 * 3_600)
+    assert (await patching.node()).startswith("failed lost")
+
+
+async def test_a_later_rollout_does_not_excuse_a_crash_before_its_command(shop, hosts, patching):
+    await halt_after_patching_h1(patching)
+    later = Patching(shop, hosts)
+    await later.begin_script(["h1"], timeout_ms=3_600_000)
+    await disconnect(shop, "h1")
+    await later.work(after_s=601)
+    assert (await patching.node()).startswith("failed lost")

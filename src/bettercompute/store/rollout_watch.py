@@ -116,6 +116,7 @@ async def offline(queries: Queries, rollout: StoredRollout) -> list[OfflineNode]
         return_ms=return_within_ms(rollout.watch_ms),  # nodes are excused until a gateway has been up for this long
         restart_ms=ANSWER_GRACE_MS,  # a restarting command excuses its node for this long
         restarting_kinds=_RESTARTING_KINDS,
+        rebooting_kinds=REBOOTING_KINDS,
     )
     return [OfflineNode(**dict(row)) for row in rows]
 

@@ -20,12 +20,21 @@ WITH gone AS MATERIALIZED (
    WHERE n.state IN ('disconnected', 'unreachable') AND n.state_changed_at >= at_ms(:created_at_ms::bigint)),
 after_change AS (
   -- A node is not to blame while no gateway has been up for long enough, or while an operator's command restarts it.
+  -- Nor is it while another rollout's turn waits for its reboot, or for a time after a reboot that an ended turn expects.
   SELECT w.workflow_id, w.subject, gone.node_id, gone.disconnected_at,
          NOT EXISTS (SELECT FROM leases l WHERE l.expires_at > compute_now() AND NOT l.draining
                         AND l.started_at < compute_now() - ms(:return_ms))
          OR EXISTS (SELECT FROM commands c WHERE c.node_id IN (w.subject, gone.node_id) AND c.state IN (2, 3, 4)
                        AND c.kind = ANY (:restarting_kinds::text[])
-                       AND c.dispatched_at > compute_now() - ms(:restart_ms)) AS excused
+                       AND c.dispatched_at > compute_now() - ms(:restart_ms))
+         OR EXISTS (SELECT FROM commands c CROSS JOIN LATERAL (
+                           SELECT state, type, data FROM workflows
+                            WHERE rollout_id = c.batch_id AND subject = c.node_id AND command_id = c.id LIMIT 1) later
+                     WHERE c.node_id IN (w.subject, gone.node_id) AND c.kind = ANY (:rebooting_kinds::text[])
+                       AND c.batch_id <> :rollout_id AND c.dispatched_at BETWEEN w.changed_at AND gone.disconnected_at
+                       AND CASE WHEN later.state = 'running' THEN later.type = 'drain' OR later.data ? 'reboot_due_ms'
+                                ELSE to_ms(gone.disconnected_at) <= (later.data ->> 'may_reboot_until_ms')::bigint
+                                 AND gone.disconnected_at > compute_now() - ms(:restart_ms) END) AS excused
     FROM gone CROSS JOIN LATERAL {blamed_turn gone.node_id gone.state_changed_at} w
    WHERE w.is_watched AND gone.disconnected_at <= w.watched_until
      AND to_ms(gone.disconnected_at) >= coalesce((w.data ->> 'reopened_ms')::bigint, 0)),
