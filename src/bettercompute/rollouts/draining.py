@@ -89,8 +89,8 @@ class Facts:
     """The rollout covers that host too."""
     is_lost: bool = False
     """An operator has declared the host lost."""
-    is_needed_for_failover: bool = False
-    """A VM that is down waits for capacity in one of its pools, and only this turn keeps the host out of service."""
+    must_give_way: bool = False
+    """Only this turn keeps the host out of service, and a failover needs it, or `customers` do during a hold."""
     first_check_age_ms: int | None = None
     """How long its first check has been under way. None: it has none, or that has ended."""
     migrations_held: str = ""
@@ -146,7 +146,7 @@ def next_step(facts: Facts) -> Step:
         return _failed("enabled", "somebody has enabled the host while it was drained")
     if facts.is_lost and not facts.is_present:
         return _failed("away", "the host was declared lost before its command")
-    if facts.is_needed_for_failover and facts.is_present:
+    if facts.must_give_way and facts.is_present:
         return Release()
     if facts.held:
         return Hold(f"the host is disabled, and {facts.held}")

@@ -171,12 +171,15 @@ class Turn:
         `failover_waits`: a VM waits for capacity to fail over in one of the host's pools.
         `failed_on_target` is the result of `store.failing_vms.describe_broken_target`.
         """
+        is_rollout_held = bool(held)
         held = held or self._why_retry_waits
         facts = await self._facts(transaction, why_held=held, paused_until_ms=paused_until_ms)
         no_guest_can_migrate = facts.guests > 0 and not facts.is_moving
         # `has_company`: the rollout has disabled other hosts too. `others_progress`: one of them is not stuck.
         facts = replace(facts, has_company=bool(others), others_progress=not all(other.is_stuck for other in others))
-        facts = replace(facts, is_needed_for_failover=failover_waits and await self._may_release(transaction))
+        # A rollout that is not held would begin a released turn again at once.
+        is_needed = failover_waits or (is_rollout_held and bool(facts.customers))
+        facts = replace(facts, must_give_way=is_needed and await self._may_release(transaction))
         facts = replace(facts, failed_on_target=failed_on_target if facts.guests else "")
         check_data = dict(_NO_CHECK_DATA)  # a check from before an outage or a missing requirement proves nothing
         # `facts.phase` differs from `self.phase` only if the node was forgotten (removed from the fleet).
@@ -275,7 +278,10 @@ class Turn:
             unfit=self._why_newly_unfit(host),
             reboot_wait_ms=self._reboot_wait_ms(since_ms=since_ms),
         )
-        if self.phase is Phase.RETURNING or why_held or not facts.is_present:
+        if self.phase is Phase.RETURNING or not facts.is_present:
+            return facts
+        facts = replace(facts, customers=await self._describe_customer_use(transaction, host))
+        if why_held:
             return facts
         # A node that is no host, such as a storage agent, may run on a host's machine, and would reboot that host too.
         if host_ids := await _hosts_in_service_beside(transaction, node_id):
@@ -287,7 +293,6 @@ class Turn:
         verdict = await drains.ask(transaction, node_id, drain) if guests else None
         return replace(
             facts,
-            customers=await self._describe_customer_use(transaction, host),
             guests=guests,
             is_moving=bool(guests and not obstacle) or await stored_drains.count_moves(transaction, node_id) > 0,
             obstacle=obstacle,
