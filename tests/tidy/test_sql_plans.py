@@ -55,6 +55,7 @@ WHOLE = {
     "doctor.hosts_of_switches": "the same",
     "doctor.failed_workflows": "the same",
     "doctor.drains_stuck": "the same",
+    "instances.with_marker": "the same",
     "doctor.instances_left_over": "the same",
     "doctor.bookings_rolled_back": "an operator's check of all clusters",
     "volumes.delete_stale_labels": "the scan after a restore",

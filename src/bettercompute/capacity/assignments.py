@@ -28,6 +28,7 @@ from bettercompute.capacity.booking_states import (
     DEVICE_MISSING,
     HOST_FORGOTTEN,
     HOST_LOST,
+    HOST_UNFIT,
     NODE_AWAY,
     NOT_CLEAN,
     Allocation,
@@ -108,6 +109,8 @@ class Node:
     """The GPUs that somebody has taken out of service."""
     cleared_ms: Mapping[str, int] = field(default_factory=dict)
     """For each GPU, the beginning of the last fault that an admin has cleared."""
+    refuses_vms_of: Collection[str] = ()
+    """The ids of the allocations whose VM it would refuse, because it is disabled and unfit or about to reboot."""
 
     @property
     def is_old(self) -> bool:
@@ -785,9 +788,16 @@ def _risk(allocation: Allocation, node: Node, obstacle: str, holders: Mapping[st
         return fault_risk
     if _lacks_booked_model(allocation, node):
         return DEVICE_MISSING
+    return _risk_of_node_setup(allocation, node)
+
+
+def _risk_of_node_setup(allocation: Allocation, node: Node) -> str:
+    """Return why the customer may be unable to use GPUs that are present and healthy. Empty: there is no reason."""
     if allocation.binding == KUBERNETES and node.room is not None and not is_cluster_of(node.room, allocation.owner):
         return OTHER_CLUSTER
-    return NOT_CLEAN if allocation.state(node.now_ms) is not State.ACTIVE and _unclean_message(allocation, node) else ""
+    if allocation.state(node.now_ms) is not State.ACTIVE and _unclean_message(allocation, node):
+        return NOT_CLEAN
+    return HOST_UNFIT if allocation.allocation_id in node.refuses_vms_of else ""
 
 
 def _refuse(why: str) -> Refused:

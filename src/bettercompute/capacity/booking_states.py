@@ -32,6 +32,7 @@ __all__ = [
 
 HOST_LOST: Final = "host-lost"
 HOST_FORGOTTEN: Final = "host-forgotten"
+HOST_UNFIT: Final = "host-unfit"
 NODE_AWAY: Final = "node-away"
 NOT_CLEAN: Final = "device-not-clean"
 DEVICE_FAULT: Final = "device-fault"

@@ -144,6 +144,8 @@ class Demand:
     """Its image, or that of its rescue, boots by UEFI."""
     booking_id: str = ""
     """It gets the GPUs of this booking, and none of its own."""
+    booked_node_id: str | None = None
+    """The node on which it gets those GPUs. They are sold already, so that node need not be enabled."""
     only: tuple[tuple[str, frozenset[str]], ...] = ()
     """Pairs of a reason and a set of nodes. A node outside a set is rejected with that reason."""
     x86_level: int = 0
@@ -453,6 +455,10 @@ def _fit_without_preferences(host: Host, demand: Demand, models: Sequence[str]) 
     """Like `fit`, but without regard to the spread group and to preferences."""
     if demand.is_test and demand.node_id == host.node_id:
         host = replace(host, enabled=True)
+    if demand.booked_node_id == host.node_id and not host.enabled:
+        if lacks.is_shutting_down(host.room.lacks):
+            return REBOOTING
+        host = replace(host, enabled=True)
     if demand.is_down and host.reboot_pending_for_ms is not None:
         host = replace(host, reboot_pending_for_ms=None)
     host = host.for_instance_of(demand.booking_id)
@@ -671,8 +677,7 @@ def _awaits_reboot(host: Host) -> bool:
     """Return whether a host is kept empty for a reboot that is still scheduled, so that `shutdown -c` opens it."""
     if host.reboot_pending_for_ms is None:
         return False
-    is_reported = any(missing.reason == lacks.SHUTTING_DOWN for missing in host.room.lacks)
-    return is_reported or host.reboot_pending_for_ms < _SHUTDOWN_REPORTED_WITHIN_MS
+    return lacks.is_shutting_down(host.room.lacks) or host.reboot_pending_for_ms < _SHUTDOWN_REPORTED_WITHIN_MS
 
 
 def _matching_gpu_models(hosts: Sequence[Host], demand: Demand) -> list[str]:

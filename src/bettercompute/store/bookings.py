@@ -133,6 +133,7 @@ class NodeRows:
     """None: the node is not connected."""
     is_long_away: bool
     """The node has been offline for longer than `AWAY_MS`."""
+    is_enabled: bool = True
     away_since_ms: int = 0
     disabled: Mapping[str, messages.DeviceFault] = field(default_factory=dict)
     """The GPUs that an operator has taken out of service."""

@@ -60,6 +60,8 @@ __all__ = [
     "weight_of_host",
 ]
 
+_UUID_LENGTH: Final = 36
+
 OUT_OF_STEP: Final = "InstancesOutOfStep"
 """The condition of a host whose report cannot be applied completely, or whose section cannot be published."""
 _AFTER_EVERY_ID: Final = "g"  # ids are hexadecimal
@@ -391,6 +393,15 @@ async def of_booking(queries: Queries, booking_id: str, *, node_id: str) -> list
     on_host = await of_host(queries, node_id, statuses=())
     booked = (instance for instance in on_host if instance.entry.booking_id == booking_id)
     return [instance for instance in booked if instance.entry.state != messages.INSTANCE_STATE_DELETED]
+
+
+async def list_booked(queries: Queries) -> list[Instance]:
+    """Return the instances that were created in a booking, unless they are being deleted. It scans all instances."""
+    # No column has the booking. So search the specs for the bytes that precede a booking's id, and check each match.
+    marker = messages.InstanceSpec(booking_id="0" * _UUID_LENGTH).SerializeToString()[:-_UUID_LENGTH]
+    rows = await queries.fetch("instances.with_marker", marker=marker)
+    found = await get_many(queries, [row["instance_id"] for row in rows])
+    return [instance for instance in found if instance.entry.booking_id]
 
 
 async def has_allocation(queries: Queries, allocation_id: str) -> bool:

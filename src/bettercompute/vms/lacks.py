@@ -64,3 +64,8 @@ def in_the_way(
         if missing.runtime in ("", runtime) and (missing.closes == INSTANCES or missing.closes in needs):
             return missing
     return None
+
+
+def is_shutting_down(lacks: Iterable[messages.HostLack]) -> bool:
+    """Return whether a host reports that a shutdown or a reboot is scheduled, or has begun."""
+    return any(missing.reason == SHUTTING_DOWN for missing in lacks)

@@ -1,4 +1,4 @@
-"""Find the bookings for whose VM later bookings leave no capacity.
+"""Find the bookings whose VM would be refused, because of later bookings or an unfit host.
 
 A VM has no end date, so it must fit beside the later bookings of its node. Bookings that run containers need not, and
 may follow each other on one node. Only a refused VM shows that a booking is of the first kind, so the refusal begins
@@ -15,9 +15,11 @@ from bettercompute.capacity import calendar
 from bettercompute.capacity.booking_states import Allocation
 from bettercompute.capacity.calendar import Hold
 from bettercompute.capacity.room import Host
+from bettercompute.protocol import messages
 from bettercompute.protocol.assignments import KUBERNETES
 from bettercompute.store import bookings, capacity_gpus, instances
 from bettercompute.store.database import Queries
+from bettercompute.vms import lacks
 
 __all__: list[str] = []
 
@@ -37,6 +39,28 @@ async def find_one(queries: Queries, host: Host, *, now_ms: int) -> str | None:
             if await _could_get_vm(queries, allocation):
                 return allocation.booking_id
     return None
+
+
+async def find_on_unfit_host(
+    queries: Queries, node: bookings.NodeRows, statement: messages.AttestedReportBody | None, *, now_ms: int
+) -> set[str]:
+    """Return the ids of the allocations that have begun, and whose VM their disabled host would refuse.
+
+    An enabled host raises a condition for what it is missing, but a disabled one does not. Later allocations are left
+    out, because every host reboots in ordinary maintenance.
+    """
+    if node.is_enabled or statement is None or not _refuses_vms(statement.room):
+        return set()
+    begun = [allocation for allocation in node.allocations if allocation.starts_at_ms <= now_ms]
+    return {allocation.allocation_id for allocation in begun if await _could_get_vm(queries, allocation)}
+
+
+def _refuses_vms(room: messages.HostRoom) -> bool:
+    """Return whether a host that is set up for VMs can run none at all now, or is about to reboot."""
+    if not room.runtimes:
+        return False
+    examined = [missing for missing in room.lacks if missing.reason != lacks.NOT_EXAMINED]
+    return lacks.is_shutting_down(examined) or lacks.in_the_way(examined, runtime=room.runtimes[0]) is not None
 
 
 async def _holds(queries: Queries, host: Host, *, now_ms: int) -> dict[str, Hold]:

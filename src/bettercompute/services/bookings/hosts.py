@@ -24,7 +24,7 @@ from bettercompute.errors import Bug
 from bettercompute.protocol import messages
 from bettercompute.protocol.frames import ProtocolError
 from bettercompute.protocol.validation import validate_message
-from bettercompute.services.bookings import rows
+from bettercompute.services.bookings import blocked_vms, rows
 from bettercompute.services.capacity import calendar
 from bettercompute.services.context import ServiceContext
 from bettercompute.store import bookings, capacity, capacity_gpus, instances, intervals
@@ -91,6 +91,7 @@ async def take(
         away_since_ms=found.away_since_ms,
         disabled=found.disabled,
         cleared_ms=found.cleared_ms,
+        refuses_vms_of=await blocked_vms.find_on_unfit_host(transaction, found, statement, now_ms=now_ms),
     )
     reported_bookings = await bookings.get_many(transaction, reported_booking_ids)
     owners = {booking.booking_id: booking.owner for booking in reported_bookings}

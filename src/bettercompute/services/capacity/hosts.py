@@ -115,11 +115,12 @@ def _refuse_rebooting(hosts: Sequence[Host]) -> None:
 
 
 async def disable(context: ServiceContext, transaction: Transaction, node_ids: Sequence[str], *, asked_by: str) -> None:
-    """Place nothing new on these nodes. Their instances run on, and can be changed and deleted."""
+    """Sell nothing new on these nodes. Their instances run on, and their bookings still get their instances."""
     locked = await capacity.lock(transaction, node_ids=node_ids)
     # Include the hosts that a rollout has already disabled, so that the rollout does not enable them again.
     await capacity.configure(transaction, node_ids=[row.node_id for row in locked], enabled=False, terms={})
     changed: dict[str, dict[str, Any]] = {row.node_id: {} for row in locked if row.enabled}
+    await room.mark(transaction, list(changed))  # a booking on an unfit host is at risk from now on
     await _record(context, transaction, changed, actor=asked_by, action="capacity.disable")
 
 

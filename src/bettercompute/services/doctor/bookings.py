@@ -10,6 +10,7 @@ from typing import Final
 
 from bettercompute.services.bookings import blocked_vms
 from bettercompute.services.doctor.finding import DoctorContext, Finding, count_of, ok, warning
+from bettercompute.services.instances import booked_hosts
 from bettercompute.store import capacity, controller_runs, doctor
 
 __all__ = ["check_at_risk", "check_clean", "check_health", "check_setup", "check_stuck"]
@@ -67,7 +68,32 @@ async def check_at_risk(context: DoctorContext) -> Finding:
 
 
 async def check_blocked_vms(context: DoctorContext) -> Finding:
-    """Whether each booking can get a VM beside the later bookings of its node."""
+    """Whether each booking's VM is on the booking's node, or would fit there beside the later bookings."""
+    found = [finding for finding in (await _separated_vms(context), await _crowded_out_vms(context)) if finding]
+    if not found:
+        return ok("each VM is with its booking, and no booking is in the way of another's VM")
+    return warning(
+        "; ".join(finding.sentence for finding in found),
+        cure=". For the other bookings: ".join(finding.cure for finding in found),
+        nodes=[node for finding in found for node in finding.nodes],
+    )
+
+
+async def _separated_vms(context: DoctorContext) -> Finding | None:
+    by_node: dict[str, list[str]] = {}
+    for instance in await booked_hosts.list_separated_instances(context.database):
+        by_node.setdefault(instance.node_id, []).append(f"{instance.entry.name} (booking {instance.entry.booking_id})")
+    if not by_node:
+        return None
+    nodes = [doctor.AffectedNode(node_id=node_id, about=", ".join(vms)) for node_id, vms in sorted(by_node.items())]
+    return warning(
+        f"{count_of(nodes)} with VMs that get no GPUs, because their booking is on another node",
+        cure="`instances move NAME` takes a VM to its booking, or `instances repair NAME` if its host is gone",
+        nodes=nodes,
+    )
+
+
+async def _crowded_out_vms(context: DoctorContext) -> Finding | None:
     database = context.database
     now_ms = await controller_runs.now_ms(database)
     nodes: list[doctor.AffectedNode] = []
@@ -75,7 +101,7 @@ async def check_blocked_vms(context: DoctorContext) -> Finding:
         if len(nodes) <= doctor.NAMED_MAX and (booking_id := await blocked_vms.find_one(database, host, now_ms=now_ms)):
             nodes.append(doctor.AffectedNode(node_id=host.node_id, about=booking_id))
     if not nodes:
-        return ok("no booking is in the way of another's VM")
+        return None
     return warning(
         f"{count_of(nodes)} with bookings whose VM would be refused because of a later booking",
         cure="if it needs a VM, move it with `bookings repair ID --replace NODE`; containers are not affected",

@@ -94,7 +94,8 @@ SELECT ARRAY (SELECT allocation_id FROM allocations
        n.state = 'unreachable' OR n.state = 'disconnected' AND n.state_changed_at <= compute_now() - ms(:away_ms)
          AS is_long_away,
        to_ms(coalesce(s.disconnected_at, s.last_seen, n.state_changed_at)) AS away_since_ms,
-       c.disabled_gpus::text AS disabled, c.cleared_faults::text AS cleared_ms
+       c.disabled_gpus::text AS disabled, c.cleared_faults::text AS cleared_ms,
+       coalesce(c.enabled, false) AS is_enabled
   FROM nodes n JOIN node_sessions s ON s.node_id = n.node_id
   LEFT JOIN capacity c ON c.node_id = :node_id
  WHERE n.node_id = :node_id;

@@ -73,6 +73,11 @@ SELECT instance_id, allocation_id FROM instances WHERE state <> 'deleted' AND pa
 SELECT pg_advisory_xact_lock(hashtextextended(:owner::text || '/' || :name::text, 0)) AS locked,
        to_ms(compute_now()) AS now_ms;
 
+-- name: instances.with_marker
+-- other: read by the doctor; one scan of the instances
+SELECT instance_id FROM instances
+ WHERE state NOT IN ('deleting', 'deleted') AND part_of IS NULL AND position(:marker::bytea IN entry) > 0;
+
 -- name: instances.of_host
 -- other: read under the host's lock; its instances, and those whose ids its report names
 SELECT i.instance_id FROM allocations a JOIN instances i USING (allocation_id)
