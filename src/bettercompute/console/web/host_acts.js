@@ -75,7 +75,8 @@ export function enableDialog(id) {
 export const disableDialog = (id) =>
   formDialog(`Disable ${id}`, {
     button: "Disable",
-    content: () => h("p", null, "No new VMs or bookings are placed on it. The existing ones keep running."),
+    content: () =>
+      h("p", null, "Nothing new is sold on it. Its VMs keep running, and its bookings still get their VMs."),
     command: () => shellLine(["better-compute", "capacity", "disable", id]),
     submit: (key) => callApi("/v1/capacity/disable", { method: "POST", body: { node_ids: [id] }, key }),
   });

@@ -122,6 +122,7 @@ export function closedNotice(host) {
       h("b", null, `This host is ${state}.`),
       " It takes no new instances or bookings until an admin enables it.",
       host.instances + host.bookings > 0 && !host.lost && " Its present ones keep running.",
+      host.bookings > 0 && !host.lost && " Its bookings still get their VMs.",
     ),
     !host.lost && buttonIfAllowed("Enable the host…", ADMIN, () => enableDialog(host.node_id)),
   );
@@ -169,7 +170,7 @@ export function drainDialog(node_id) {
       h(
         "p",
         null,
-        "The host takes no new instances, and its instances are migrated one after another. One that cannot migrate live is shut down for its migration.",
+        "The host is disabled, and its instances are migrated one after another. One that cannot migrate live is shut down for its migration. A booking's VM stays until you repair the booking.",
       ),
       checkbox("Restart no VM: leave those that cannot migrate live", values, "live"),
       field("Only to hosts with the labels", values, "selector", { placeholder: "e.g. rack=7,site!=ams1" }),
