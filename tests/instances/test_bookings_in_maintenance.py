@@ -8,7 +8,7 @@ from bettercompute.models.times import rfc3339
 from bettercompute.protocol import capabilities, messages
 from bettercompute.services.doctor import bookings as doctor_bookings
 from bettercompute.services.instances import booked_hosts
-from bettercompute.services.storage import brakes, failover, spare
+from bettercompute.services.storage import failover, spare
 from bettercompute.store import fences
 from bettercompute.vms import lacks
 from bettercompute.workflows.fence import Stage
@@ -116,10 +116,10 @@ async def test_a_drain_leaves_a_member_of_a_cluster(shop, site):
 
 
 @pytest.mark.parametrize("runs", [False, True])
-@pytest.mark.parametrize("target", [{}, {"node_id": "h2"}])
-async def test_a_move_does_not_take_the_vm_from_its_booking(shop, site, runs, target):
+async def test_a_move_takes_the_vm_from_its_booking_only_to_a_named_host(shop, site, runs):
     await create(site, await book(site, "h1"), runs=runs)
-    assert "bookings repair" in await shop.refused("POST", "instances/train/move", target)
+    assert "bookings repair" in await shop.refused("POST", "instances/train/move", {})
+    await shop.ask("POST", "instances/train/move", {"node_id": "h2"})
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
@@ -130,8 +130,7 @@ async def test_a_recovery_follows_the_repair_of_the_booking(shop, site, is_lost)
     if is_lost:
         await shop.ask("POST", "capacity/h1/lost", {"why": "fire"})
     request = {"image": "demo", "dry_run": True}
-    assert "bookings repair" in await shop.refused("POST", "instances/train/repair", request)
-    await shop.ask("POST", "instances/train/repair", request | {"node_id": "h2"})
+    await shop.ask("POST", "instances/train/repair", request)
     await shop.ask("POST", f"bookings/{booking_id}/repair", {})
     assert await separated(shop) == [f"h1: train (booking {booking_id})"]
     await shop.ask("POST", "instances/train/repair", {"image": "demo"})
@@ -139,7 +138,7 @@ async def test_a_recovery_follows_the_repair_of_the_booking(shop, site, is_lost)
     assert not await separated(shop)
 
 
-async def test_a_failover_follows_the_repair_of_the_booking(shop, site):
+async def test_a_failover_does_not_wait_for_the_repair_of_the_booking(shop, site):
     async def fail_over():
         async with shop.database.transaction() as transaction:
             await failover.restart(shop.context, transaction, instance_id=vm["instance_id"])
@@ -163,11 +162,6 @@ async def test_a_failover_follows_the_repair_of_the_booking(shop, site):
     await shop.database.query("UPDATE workflows SET data = data || jsonb_build_object('fenced_at_ms', 1)")
     await shop.database.query("DELETE FROM pool_attachments")
     await site.later(600_000)  # the old guest gets time to leave the network
-    assert await fail_over() == "h1"
-    [blocked] = await brakes.list_blocked_failovers(shop.database)
-    assert f"bookings repair {booking_id}" in blocked.message
-    assert not await brakes.hosts_needed_for_failover(shop.database)
-    await shop.ask("POST", f"bookings/{booking_id}/repair", {})
     assert await fail_over() == "h2"
 
 
@@ -216,6 +210,12 @@ async def test_a_disabled_host_takes_the_vm_of_a_sold_booking_and_nothing_new(sh
     assert "disabled" in await shop.refused("POST", f"bookings/{booking_id}/extend", later)
 
 
+async def test_a_disabled_host_takes_no_vm_before_its_booking_begins(shop, site):
+    booking_id = await book(site, "h1")
+    await shop.ask("POST", "capacity/disable", {"node_ids": ["h1"]})
+    assert "disabled" in await shop.refused("POST", "instances", ORDER | {"booking_id": booking_id})
+
+
 async def test_a_vm_follows_its_booking_to_a_disabled_host_and_to_no_other(shop, site):
     booking_id = await book(site, "h1")
     await create(site, booking_id)
@@ -229,7 +229,7 @@ async def test_a_vm_follows_its_booking_to_a_disabled_host_and_to_no_other(shop,
 async def test_a_booking_gets_its_cluster_after_a_failed_script(shop, site, patching):
     booking_id = await book(site, "h1")
     await patching.begin_script()
-    assert "rebooting" in await shop.refused("POST", "instances", ORDER | {"booking_id": booking_id})
+    assert "disabled" in await shop.refused("POST", "instances", ORDER | {"booking_id": booking_id})
     await patching.end_script("h1", 6, "exit-code")
     await site.later(9 * HOUR_MS)
     await site.obey()

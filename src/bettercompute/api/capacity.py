@@ -316,7 +316,7 @@ async def disable_hosts(
     caller: callers.FilteredOperator,
     once: Once,
 ) -> ChangedHosts:
-    """Sell nothing new on these nodes. Their instances run on, and their bookings still get their instances."""
+    """Sell nothing new on these nodes. Their instances run on, and active bookings still get their instances."""
 
     async def work(transaction: Transaction) -> ChangedHosts:
         node_ids = await _selected_node_ids(transaction, caller, request)

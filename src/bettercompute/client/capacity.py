@@ -56,7 +56,7 @@ class Capacity(Area[Transport]):
     async def disable(
         self, node_ids: Sequence[str] | None = None, *, selector: str | None = None, idempotency_key: str | None = None
     ) -> ChangedHosts:
-        """Sell nothing new on nodes. Their bookings still get their instances."""
+        """Sell nothing new on nodes. Active bookings still get their instances."""
         body = given(node_ids=node_ids, selector=selector)
         return await self._session.once(ChangedHosts, "/v1/capacity/disable", body, key=idempotency_key)
 

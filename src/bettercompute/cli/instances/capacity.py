@@ -262,7 +262,7 @@ def disable(
     gpu: Gpus = None,
     why: Annotated[str | None, typer.Option(help="With --gpu: what is wrong with it.")] = None,
 ) -> None:
-    """Sell nothing new on nodes, or on single GPUs. VMs keep running, and a node's bookings still get their VMs.
+    """Sell nothing new on nodes, or on single GPUs. VMs keep running, and active bookings still get their VMs.
 
     \b
     Examples:

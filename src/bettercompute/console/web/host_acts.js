@@ -76,7 +76,7 @@ export const disableDialog = (id) =>
   formDialog(`Disable ${id}`, {
     button: "Disable",
     content: () =>
-      h("p", null, "Nothing new is sold on it. Its VMs keep running, and its bookings still get their VMs."),
+      h("p", null, "Nothing new is sold on it. Its VMs keep running, and its active bookings still get their VMs."),
     command: () => shellLine(["better-compute", "capacity", "disable", id]),
     submit: (key) => callApi("/v1/capacity/disable", { method: "POST", body: { node_ids: [id] }, key }),
   });

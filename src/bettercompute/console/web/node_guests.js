@@ -122,7 +122,7 @@ export function closedNotice(host) {
       h("b", null, `This host is ${state}.`),
       " It takes no new instances or bookings until an admin enables it.",
       host.instances + host.bookings > 0 && !host.lost && " Its present ones keep running.",
-      host.bookings > 0 && !host.lost && " Its bookings still get their VMs.",
+      host.bookings > 0 && !host.lost && " Its active bookings still get their VMs.",
     ),
     !host.lost && buttonIfAllowed("Enable the host…", ADMIN, () => enableDialog(host.node_id)),
   );

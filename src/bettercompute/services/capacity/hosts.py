@@ -115,7 +115,7 @@ def _refuse_rebooting(hosts: Sequence[Host]) -> None:
 
 
 async def disable(context: ServiceContext, transaction: Transaction, node_ids: Sequence[str], *, asked_by: str) -> None:
-    """Sell nothing new on these nodes. Their instances run on, and their bookings still get their instances."""
+    """Sell nothing new on these nodes. Their instances run on, and active bookings still get their instances."""
     locked = await capacity.lock(transaction, node_ids=node_ids)
     # Include the hosts that a rollout has already disabled, so that the rollout does not enable them again.
     await capacity.configure(transaction, node_ids=[row.node_id for row in locked], enabled=False, terms={})

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from dataclasses import dataclass, field, replace
 
-from bettercompute.capacity.booking_states import Allocation, State, is_at_risk
+from bettercompute.capacity.booking_states import Allocation, State
 from bettercompute.capacity.placement import Demand
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
@@ -27,9 +27,9 @@ class _BookedNodes:
     """The nodes of a booking, as one of its instances sees them."""
 
     home: str | None = None
-    """The node that the instance is on, if it has or will get the booking's GPUs there, or that node was lost."""
+    """The node that the instance is on, if it has or will get the booking's GPUs there."""
     free: list[str] = field(default_factory=list)
-    """The nodes that have no other instance of the booking. That includes `home`, unless it was lost."""
+    """The nodes that have no other instance of the booking. That includes `home`."""
     taken: dict[str, str] = field(default_factory=dict)
     """By node, the name of the other instance that has the booking's GPUs there."""
 
@@ -37,33 +37,22 @@ class _BookedNodes:
 async def steer(queries: Queries, entry: messages.InstanceSpec, demand: Demand) -> Demand:
     """Steer a relocating instance to a node of its booking that has no instance of that booking yet.
 
-    An instance that is with its booking may leave only for another such node, and only if it is down or `demand` names
-    that node. Otherwise the booking would be billed for GPUs that no instance has. An operator can still recover it on
-    any named host, to get at its data.
+    An instance that is with its booking stays, unless it is down or `demand` names a host. Otherwise the booking would
+    be billed for GPUs that no instance has, without anybody's decision.
 
-    An instance that a repair has left behind goes to the named host, or to the free node with the lowest id. If none is
-    free, any host but the taken nodes will do.
+    Any other goes to the named host, or to the free node with the lowest id. If none is free, any host but the taken
+    nodes will do.
     """
     nodes = await _find_nodes(queries, entry)
     if demand.node_id is not None and (other_name := nodes.taken.get(demand.node_id)):
         problem = f"{other_name} has the GPUs of the same booking on {demand.node_id}"
         raise conflict(Code.IN_USE, problem, "delete it, or choose another host")
+    if nodes.home is not None and demand.node_id is None and not demand.is_down:
+        raise _must_stay(entry, nodes.home)
     free = [node_id for node_id in nodes.free if node_id not in demand.avoid]
-    node_id = demand.node_id or (nodes.home if nodes.home in free else min(free, default=None))
-    if nodes.home is not None:
-        is_named = demand.node_id is not None
-        may_leave = (is_named or demand.is_down) if node_id in free else (is_named and demand.is_down)
-        if not may_leave:
-            raise _must_stay(entry, nodes.home)
+    node_id = demand.node_id or min(free, default=None)
     booked_node_id = node_id if node_id in free else None
     return replace(demand, node_id=node_id, booked_node_id=booked_node_id, avoid=(*demand.avoid, *nodes.taken))
-
-
-async def why_failover_waits(queries: Queries, entry: messages.InstanceSpec) -> str:
-    """Return why an instance can fail over only after a repair of its booking. Empty: it needs no repair."""
-    nodes = await _find_nodes(queries, entry)
-    has_nowhere_to_go = all(node_id == nodes.home for node_id in nodes.free)
-    return _must_stay(entry, nodes.home).message if nodes.home is not None and has_nowhere_to_go else ""
 
 
 def _must_stay(entry: messages.InstanceSpec, node_id: str) -> Refused:
@@ -78,19 +67,14 @@ def _must_stay(entry: messages.InstanceSpec, node_id: str) -> Refused:
 async def _find_nodes(queries: Queries, entry: messages.InstanceSpec) -> _BookedNodes:
     nodes = _BookedNodes()
     for booking in await bookings.get_many(queries, [entry.booking_id] if entry.booking_id else []):
-        live = live_allocations(booking)
-        # The allocation of a lost node has ended, but stays at risk until a repair replaces it.
-        for allocation in booking.allocations:
-            if allocation not in live and not is_at_risk(allocation, now_ms=booking.now_ms):
-                continue
+        for allocation in live_allocations(booking):
             found = await instances.of_booking(queries, booking.booking_id, node_id=allocation.node_id)
-            other_names = [instance.entry.name for instance in found if instance.instance_id != entry.instance_id]
-            if found and not other_names:
-                nodes.home = allocation.node_id
-            if allocation in live and other_names:
+            if other_names := [instance.entry.name for instance in found if instance.instance_id != entry.instance_id]:
                 nodes.taken[allocation.node_id] = other_names[0]
-            elif allocation in live:
-                nodes.free.append(allocation.node_id)
+                continue
+            nodes.free.append(allocation.node_id)
+            if found:
+                nodes.home = allocation.node_id
     return nodes
 
 

@@ -580,7 +580,8 @@ async def _place(transaction: Transaction, spec: InstanceSpec, placing: Placing,
     """Reserve CPUs, memory, GPUs and local disks, and return the host."""
     if spec.booking_id:
         node_id = await booked.enter(transaction, spec, node_id=placing.node_id)
-        needed = replace(needed, node_id=node_id, booked_node_id=node_id)
+        # Until the GPUs are handed over and billed, a disabled host stays closed, because a repair may still move them.
+        needed = replace(needed, node_id=node_id, booked_node_id=node_id if spec.device_ids else None)
         needed = replace(needed, capabilities=(*needed.capabilities, capabilities.DEVICES_INSTANCES))
     placed = await room.place(transaction, needed, allocation_id=spec.allocation_id)
     spec.runtime = placed.runtime

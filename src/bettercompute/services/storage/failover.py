@@ -23,7 +23,7 @@ from bettercompute.services.backups import chains
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.images import image_urls
-from bettercompute.services.instances import booked_hosts, editing, guards, rows, workflows
+from bettercompute.services.instances import editing, guards, rows, workflows
 from bettercompute.services.migration import relocation, repairs
 from bettercompute.services.network import contests, reassignments
 from bettercompute.services.storage import disks, left_behind, restarts
@@ -221,8 +221,6 @@ async def _restart_or_say_why_not(context: ServiceContext, transaction: Transact
             RestartBlocker.NO_FAILOVER,
             f"its import is incomplete: wait, or {imports.fix_for_unfinished_import(instance.entry)}",
         )
-    if why := await booked_hosts.why_failover_waits(transaction, instance.entry):
-        return Wait(RestartBlocker.NO_FAILOVER, why)
     if (wait := await _why_guest_may_keep_its_addresses(transaction, instance, pool, now_ms=now_ms)) is not None:
         return wait
     needed = await placement_demand(transaction, instance)

@@ -12,7 +12,6 @@ from bettercompute.capacity.placement import Demand
 from bettercompute.capacity.rehearsal import Rehearsal
 from bettercompute.errors import Refused
 from bettercompute.services.capacity import room
-from bettercompute.services.instances import booked_hosts
 from bettercompute.services.storage import failover
 from bettercompute.store import pools
 from bettercompute.store.database import Database, Queries, Row
@@ -29,8 +28,6 @@ async def find_failover_shortfalls(database: Database) -> dict[str, list[str]]:
     demands: dict[str, list[tuple[str, Demand]]] = {}
     for node_id in members:
         vms = [vm for vm in await failover.list_pooled_vms(database, node_id) if vm.entry.pool.name in failover_pools]
-        # A booking's VM follows the repair of its booking, which finds the capacity.
-        vms = [vm for vm in vms if not await booked_hosts.why_failover_waits(database, vm.entry)]
         demands[node_id] = [(vm.entry.name, await failover.placement_demand(cached, vm)) for vm in vms]
     label_keys = {key for vm_demands in demands.values() for _, demand in vm_demands for key in demand.label_keys}
     if not label_keys:  # every demand has some, so there is no VM
