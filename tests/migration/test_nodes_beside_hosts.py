@@ -163,3 +163,17 @@ async def test_but_not_if_its_host_is_a_canary_too(shop, patching):
     assert await patching.sent() == ["h1"]
     await patching.end_command()
     assert await patching.sent() == ["h2"]
+
+
+@pytest.mark.parametrize("is_excluded", [False, True])
+@pytest.mark.parametrize("kind", ["script", "reboot of a selector's canary"])
+async def test_an_excluded_host_is_not_reached_through_it(shop, patching, kind, is_excluded):
+    fields = {"drain": False, "window": "22:00-23:59", "max_concurrency": "100%"}
+    if kind == "script":
+        await patching.begin_script(["h1", "s1"], **fields)
+    else:
+        await patching.begin(["h1", "s1"], canary="team=storage", **fields)
+    if is_excluded:
+        await shop.ask("POST", f"{patching.path}/exclude", {"node_id": "h1"})
+    await patching.work(after_s=22 * 3600)
+    assert ("s1" in [*await patching.scripts(), *await patching.sent()]) != is_excluded

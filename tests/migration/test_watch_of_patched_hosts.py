@@ -307,3 +307,12 @@ async def test_a_later_rollout_does_not_excuse_a_crash_before_its_command(shop, 
     await disconnect(shop, "h1")
     await later.work(after_s=601)
     assert (await patching.node()).startswith("failed lost")
+
+
+async def test_a_pause_of_checks_fails_no_returning_host(shop, patching):
+    await patching.stop_web()
+    await patching.begin()
+    await shop.ask("POST", "dispatch/pause", {"kind": "capacity.check", "reason": "they are slow"})
+    await patching.end_command(passes_check=False)
+    await patching.work(after_s=20 * 60)
+    assert (await patching.state(), (await patching.node()).split()[0]) == ("running", "running")

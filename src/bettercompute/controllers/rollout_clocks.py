@@ -36,8 +36,7 @@ _BOOTING_KINDS: Final = (
     kinds.CLEAN_UP_KIND,
     kinds.LEAVE_KIND,
 )
-# The command kinds that a rollout on machines may send. Any other rollout sends only its own kind. A spec rollout is
-# held only by a pause of all kinds.
+# The command kinds that a rollout on machines may send. A spec rollout is held only by a pause of all kinds.
 _KINDS_SENT: Final[Mapping[str, tuple[str, ...]]] = {
     WorkflowType.INSPECT: _BOOTING_KINDS,
     WorkflowType.CHECK: (*_BOOTING_KINDS, kinds.BMC_CONSOLE_KIND, kinds.MACHINE_CHECK_KIND),
@@ -70,10 +69,17 @@ class Clocks:
         return replace(status, started_at_ms=started_at_ms, last_attempt=False)
 
 
+def _kinds_sent(rollout: StoredRollout) -> tuple[str, ...]:
+    """Return the kinds of command whose pause holds a rollout."""
+    if rollout.type == WorkflowType.DRAIN:
+        return rollout.kind, kinds.CHECK_KIND
+    return _KINDS_SENT.get(rollout.type, (rollout.kind,))
+
+
 async def keep_clocks(context: ServiceContext, transaction: Transaction, rollout: StoredRollout) -> Clocks:
     """Ask whether a locked rollout may go on, and stop or start its clocks accordingly."""
     rollout_id = rollout.rollout_id
-    command_kinds = _KINDS_SENT.get(rollout.type, (rollout.kind,))
+    command_kinds = _kinds_sent(rollout)
     # `leader` is the operator who last started, paused or resumed the rollout.
     verdict = await may_continue(transaction, actor=rollout.leader, kinds=command_kinds, restored=rollout.restored)
     if rollout.reason == RIGHTS_LOST and not rollout.restored:

@@ -122,6 +122,11 @@ async def has_turn(queries: Queries, node_ids: Collection[str], *, rollout_id: s
     return row is not None
 
 
+async def is_excluded(queries: Queries, node_ids: Collection[str], *, rollout_id: str) -> bool:
+    """Return whether an operator has taken one of these hosts out of a rollout before its turn."""
+    return await queries.fetch_one("drains.excluded", rollout_id=rollout_id, node_ids=list(node_ids)) is not None
+
+
 async def has_rebooted_since(queries: Queries, *, command_id: str | None) -> bool:
     """Return whether a command's node is known to have rebooted since it was sent the command."""
     return await queries.fetch_one("drains.rebooted_since", command_id=command_id) is not None

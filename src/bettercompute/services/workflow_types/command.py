@@ -12,7 +12,7 @@ from typing import Any
 from bettercompute.delivery.pending_reasons import WaitingFor, describe_missing_capability
 from bettercompute.protocol.kinds import KINDS
 from bettercompute.protocol.versions import RELEASE_KINDS, UPGRADE_KIND
-from bettercompute.rollouts.draining import HOST_HAS_TURN
+from bettercompute.rollouts.draining import HOST_HAS_TURN, may_reboot_node
 from bettercompute.rollouts.workflows import (
     SENT_WITHIN_MS,
     WorkflowState,
@@ -97,7 +97,7 @@ class CommandWork(Work):
         """Queue the commands, or release those that approvers have signed."""
         if rollout.skip_occupied and await _skip_occupied(context, transaction, rollout, nodes):
             return []  # the next step starts other nodes instead of the skipped ones
-        if rollout.kind == "node.reboot" and await _skip_nodes_beside_hosts(context, transaction, rollout, nodes):
+        if may_reboot_node(rollout.kind) and await _skip_nodes_beside_hosts(context, transaction, rollout, nodes):
             return []
         if await fail_incapable(context, transaction, rollout, nodes):
             return []  # the next step decides whether these failures halt the rollout
@@ -133,16 +133,29 @@ async def _skip_occupied(
 async def _skip_nodes_beside_hosts(
     context: ServiceContext, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
 ) -> bool:
-    """Leave a machine's reboot to its host's turn, so that the VMs go down once. Return whether any was left."""
-    # A canary that a selector has chosen gets no replacement, so it yields only to a host that is a canary too.
-    named_ids = {node.subject for node in nodes if node.canary and rollout.canaries_named}
+    """Skip the nodes through which the command must not reach a host's machine. Return whether there were any."""
     beside = await hosts_beside(transaction, [node.subject for node in nodes])
     messages = {
-        node_id: HOST_HAS_TURN
-        for node_id, host_ids in beside.items()
-        if await drains.has_turn(transaction, host_ids, rollout_id=rollout.rollout_id, as_canary=node_id in named_ids)
+        node.subject: message
+        for node in nodes
+        if node.subject in beside
+        and (message := await _why_left_to_host(transaction, rollout, node, host_ids=beside[node.subject]))
     }
     return await skip_nodes(context, transaction, rollout, nodes, reason=IN_USE, messages=messages)
+
+
+async def _why_left_to_host(
+    transaction: Transaction, rollout: StoredRollout, node: ReadyNode, *, host_ids: Sequence[str]
+) -> str:
+    """Return why a node on the machine of these hosts gets no turn. Empty: it gets one."""
+    if await drains.is_excluded(transaction, host_ids, rollout_id=rollout.rollout_id):
+        return "it shares its machine with a host that was excluded from this rollout"
+    if rollout.kind != "node.reboot":  # a script may be meant for each node
+        return ""
+    # A canary that a selector has chosen gets no replacement, so it yields only to a host that is a canary too.
+    is_named = node.canary and rollout.canaries_named
+    has_turn = await drains.has_turn(transaction, host_ids, rollout_id=rollout.rollout_id, as_canary=is_named)
+    return HOST_HAS_TURN if has_turn else ""
 
 
 async def skip_nodes(

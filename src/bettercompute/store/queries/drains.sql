@@ -52,6 +52,11 @@ SELECT node_id FROM capacity WHERE node_id = :node_id AND disabled_by_rollout;
 SELECT subject FROM workflows
  WHERE rollout_id = :rollout_id AND subject = ANY (:node_ids::text[]) AND (canary OR NOT :as_canary::boolean) LIMIT 1;
 
+-- name: drains.excluded
+-- other: read; one of these hosts that an operator has taken out of the rollout before its turn
+SELECT subject FROM workflows
+ WHERE rollout_id = :rollout_id AND subject = ANY (:node_ids::text[]) AND reason = 'excluded' LIMIT 1;
+
 -- name: drains.rebooted_since
 -- other: read
 SELECT c.id FROM commands c JOIN node_sessions s ON s.node_id = c.node_id
