@@ -177,3 +177,23 @@ async def test_an_excluded_host_is_not_reached_through_it(shop, patching, kind, 
         await shop.ask("POST", f"{patching.path}/exclude", {"node_id": "h1"})
     await patching.work(after_s=22 * 3600)
     assert ("s1" in [*await patching.scripts(), *await patching.sent()]) != is_excluded
+
+
+@pytest.mark.parametrize("is_excluded", [False, True])
+async def test_a_drain_does_not_reach_an_empty_excluded_host_through_it(shop, patching, is_excluded):
+    await set_boot_id(shop, "two", "s1")
+    await shop.ask("POST", "capacity/disable", {"node_ids": ["h2"]})
+    await patching.begin(["h2", "s1"], window="22:00-23:59", max_concurrency="2")
+    if is_excluded:
+        await shop.ask("POST", f"{patching.path}/exclude", {"node_id": "h2"})
+    await patching.work(after_s=22 * 3600)
+    assert bool(await patching.sent()) != is_excluded
+
+
+@pytest.mark.parametrize("state", [5, 6], ids=["succeeded", "failed"])
+async def test_a_host_that_is_excluded_after_its_turn_is_not_reached_through_it(shop, patching, state):
+    await patching.begin_script(["h1", "s1"], drain=False, max_concurrency="1", max_failures="1", pause_ms=60_000)
+    await patching.end_script("h1", state)
+    await shop.ask("POST", f"{patching.path}/exclude", {"node_id": "h1"})
+    await patching.work(after_s=600)
+    assert (await patching.scripts(), (await patching.node("s1")).startswith("skipped in-use")) == ([], True)

@@ -84,7 +84,7 @@ class Facts:
     unproven: str = ""
     """Why no check since the command has proved that the node can run guests. Empty: proved, or not needed."""
     shares_machine: bool = False
-    """It is no host, but runs on the machine of one that has customers or may get some."""
+    """It is no host, but runs on the machine of one that was excluded, has customers or may get some."""
     host_has_turn: bool = False
     """The rollout covers that host too."""
     is_lost: bool = False

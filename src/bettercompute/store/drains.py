@@ -123,7 +123,7 @@ async def has_turn(queries: Queries, node_ids: Collection[str], *, rollout_id: s
 
 
 async def is_excluded(queries: Queries, node_ids: Collection[str], *, rollout_id: str) -> bool:
-    """Return whether an operator has taken one of these hosts out of a rollout before its turn."""
+    """Return whether an operator has taken one of these hosts out of a rollout."""
     return await queries.fetch_one("drains.excluded", rollout_id=rollout_id, node_ids=list(node_ids)) is not None
 
 

@@ -284,7 +284,7 @@ class Turn:
         if why_held:
             return facts
         # A node that is no host, such as a storage agent, may run on a host's machine, and would reboot that host too.
-        if host_ids := await _hosts_in_service_beside(transaction, node_id):
+        if host_ids := await _protected_hosts_beside(transaction, node_id, rollout_id=rollout.rollout_id):
             rollout_covers_host = await stored_drains.has_turn(transaction, host_ids, rollout_id=rollout.rollout_id)
             return replace(facts, shares_machine=True, host_has_turn=rollout_covers_host)
         drain = await stored_drains.get(transaction, node_id)
@@ -491,9 +491,11 @@ def _describe_awaited_reboot(rollout: StoredRollout) -> str:
     return f"; a reboot by the script is awaited for {watch} (--watch), from its due time if it has one"
 
 
-async def _hosts_in_service_beside(transaction: Transaction, node_id: str) -> list[str]:
-    """Return the hosts on a node's machine that have customers, or may get some without an operator's action."""
+async def _protected_hosts_beside(transaction: Transaction, node_id: str, *, rollout_id: str) -> list[str]:
+    """Return the hosts on a node's machine that were excluded, have customers, or may get some without an operator."""
     host_ids = (await hosts_beside(transaction, [node_id])).get(node_id, [])
+    if host_ids and await stored_drains.is_excluded(transaction, host_ids, rollout_id=rollout_id):
+        return host_ids
     occupied_or_enabled = await occupancy.of_nodes(transaction, host_ids)
     return [
         host_id

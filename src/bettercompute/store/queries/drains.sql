@@ -53,9 +53,10 @@ SELECT subject FROM workflows
  WHERE rollout_id = :rollout_id AND subject = ANY (:node_ids::text[]) AND (canary OR NOT :as_canary::boolean) LIMIT 1;
 
 -- name: drains.excluded
--- other: read; one of these hosts that an operator has taken out of the rollout before its turn
+-- other: read; one of these hosts that an operator has taken out of the rollout, before or after its turn
 SELECT subject FROM workflows
- WHERE rollout_id = :rollout_id AND subject = ANY (:node_ids::text[]) AND reason = 'excluded' LIMIT 1;
+ WHERE rollout_id = :rollout_id AND subject = ANY (:node_ids::text[]) AND (reason = 'excluded' OR data ? 'excluded')
+ LIMIT 1;
 
 -- name: drains.rebooted_since
 -- other: read
