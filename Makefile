@@ -30,7 +30,7 @@ SKIPPED := build/skipped.txt
 SEED ?= 1
 SCENARIO ?= all
 
-.PHONY: help setup packaged demo terminal wheel release release-check test test-skipped test-system test-long test-pages test-search durations test-tpm test-ceph api-tools rack-setup test-rack test-host sim check format golden proto fuzz mutation bench bench-peers docs site pictures lock clean
+.PHONY: help setup packaged demo terminal wheel release release-check test test-skipped test-system test-long test-pages test-search durations overlap test-tpm test-ceph api-tools rack-setup test-rack test-host sim check format golden proto fuzz mutation bench bench-peers docs site pictures lock clean
 
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -97,8 +97,8 @@ test-skipped: $(VENV)/.dev  ## the tests that the last `make test` skipped, once
 	@[ -e $(SKIPPED) ] || { echo "run make test first: it lists the tests that it skips" >&2; exit 2; }
 	if [ -s $(SKIPPED) ]; then $(BIN)/python -m pytest $(BY_FILE) @$(SKIPPED); fi
 
-test-system: packaged $(VENV)/.terminal build/schemathesis/.installed  ## real processes, kills, the browser, hosts and the linters; SLICE=1/4 runs a quarter
-	$(PACKAGED)/bin/python -m pytest $(BY_FILE) --suite system $(addprefix --slice ,$(SLICE)) $(PYTEST_ARGS)
+test-system: packaged $(VENV)/.terminal build/schemathesis/.installed  ## real processes, kills, the browser, hosts and the linters; ALL=1 adds the deferred tests; SLICE=1/4 runs a quarter
+	$(PACKAGED)/bin/python -m pytest $(BY_FILE) --suite system $(if $(ALL),--all) $(addprefix --slice ,$(SLICE)) $(PYTEST_ARGS)
 
 test-long: packaged $(VENV)/.terminal api-tools build/peers/.installed build/openstack/.collection build/patroni/.unpacked  ## the slow regression tests; SLICE=1 to 10 runs a tenth of them
 	$(PACKAGED)/bin/python -m pytest $(BY_TEST) -m long $(PYTEST_ARGS)
@@ -111,6 +111,15 @@ test-search: packaged  ## look for new faults with fresh seeds; ROUND= repeats a
 
 durations: $(VENV)/.dev  ## record how long the tests took that have run here; that orders the files and balances the slices
 	$(BIN)/python -m tests.durations
+
+# The folders whose tests run the product in their own process, where `make overlap` sees what it does.
+IN_PROCESS := $(addprefix tests/,backups images instances migration network openstack storage unit/controllers) \
+  $(addprefix --ignore tests/,instances/greedy instances/shop_modules openstack/test_tofu.py)
+
+overlap: packaged  ## choose anew which in-process system tests are deferred; an hour on 2 cores
+	rm -rf build/overlap
+	$(PACKAGED)/bin/python -m pytest $(BY_FILE) --suite system --all -p tests.deferred.overlap $(IN_PROCESS) $(PYTEST_ARGS)
+	$(PACKAGED)/bin/python -m tests.deferred.overlap
 
 test-tpm: $(VENV)/.dev build/python/bin/python3  ## nodes whose keys are in a TPM, in a Debian 13 root that the first run makes; needs root
 	VENV=$(VENV) tests/tpm/run

@@ -30,7 +30,7 @@ from tests.schedule import pytest_collection_modifyitems  # noqa: F401
 from tests.sim import totals
 from tests.suites import left_out, pytest_addoption, pytest_ignore_collect  # noqa: F401
 
-pytest_plugins = ["tests.digest", "tests.resuming", "tests.skips"]
+pytest_plugins = ["tests.deferred.selection", "tests.digest", "tests.resuming", "tests.skips"]
 
 # The same examples in every run, and a busy machine is no failure.
 settings.register_profile("steady", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])

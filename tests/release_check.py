@@ -64,7 +64,7 @@ def release_steps():
         Step("fresh-debian13", f"env SUITE=trixie {readme}"),
         Step("quick", "make test", resumes=True),
         pages,
-        Step("system", "make test-system", resumes=True, overlaps=pages),
+        Step("system", "make test-system ALL=1", resumes=True, overlaps=pages),
         Step("packages", "make release", inputs=hash_of_commit),  # their `--version` names the commit
         Step("tpm", "make test-tpm"),
         Step("ceph", "make test-ceph"),

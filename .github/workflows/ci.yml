@@ -1,4 +1,4 @@
-# Together, these jobs run what a plain .ci/run does.
+# Together, these jobs run what a plain .ci/run does, and the deferred system tests.
 name: CI
 
 on:

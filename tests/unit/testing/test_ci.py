@@ -40,8 +40,8 @@ def run(tmp_path):
     [
         ("", [README, f"{MAKE} test-skipped test-system"]),
         ("quick", [README, f"{MAKE} test-skipped"]),
-        ("system", [f"{MAKE} test-system"]),
-        ("system 4/4", [f"{MAKE} test-system SLICE=4/4"]),
+        ("system", [f"{MAKE} test-system ALL=1"]),
+        ("system 4/4", [f"{MAKE} test-system SLICE=4/4 ALL=1"]),
         ("long 10", [f"{MAKE} test-long SLICE=10"]),
         ("search", [f"{MAKE} test-search"]),
         ("packages", [f"{MAKE} release"]),
