@@ -216,11 +216,15 @@ async def test_a_disabled_host_takes_no_vm_before_its_booking_begins(shop, site)
     assert "disabled" in await shop.refused("POST", "instances", ORDER | {"booking_id": booking_id})
 
 
-async def test_a_vm_follows_its_booking_to_a_disabled_host_and_to_no_other(shop, site):
+async def test_a_vm_follows_its_booking_to_a_disabled_host_only_while_that_is_active(shop, site):
     booking_id = await book(site, "h1")
     await create(site, booking_id)
     await shop.ask("POST", f"bookings/{booking_id}/repair", {"replace": ["h1"]})
     await shop.ask("POST", "capacity/disable", {"node_ids": ["h2"]})
+    assert "disabled" in await shop.refused("POST", "instances/train/move", {})
+    assert "disabled" in await shop.refused("POST", "instances/train/move", {"node_id": "h2"})
+    await site.later(9 * HOUR_MS)
+    await site.obey()
     assert await plan_of_drain(shop) == "h2"
     await shop.ask("POST", f"bookings/{booking_id}/end")
     assert "disabled" in await shop.refused("POST", "instances/train/move", {"node_id": "h2"})

@@ -188,6 +188,7 @@ async def test_a_drain_does_not_reach_an_empty_excluded_host_through_it(shop, pa
         await shop.ask("POST", f"{patching.path}/exclude", {"node_id": "h2"})
     await patching.work(after_s=22 * 3600)
     assert bool(await patching.sent()) != is_excluded
+    assert ("was excluded" in await patching.node("s1")) == is_excluded
 
 
 @pytest.mark.parametrize("state", [5, 6], ids=["succeeded", "failed"])

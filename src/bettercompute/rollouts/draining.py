@@ -34,6 +34,7 @@ _RECONNECT_MS: Final = 60_000
 # Long enough for `shutdown -r +1` to take a node offline, and for the control plane to notice.
 _UNSEEN_REBOOT_MS: Final = 4 * 60_000
 HOST_HAS_TURN: Final = "it shares its machine with a host that has its own turn in this rollout"
+HOST_IS_EXCLUDED: Final = "it shares its machine with a host that was excluded from this rollout"
 
 
 class Phase(StrEnum):
@@ -87,6 +88,8 @@ class Facts:
     """It is no host, but runs on the machine of one that was excluded, has customers or may get some."""
     host_has_turn: bool = False
     """The rollout covers that host too."""
+    host_is_excluded: bool = False
+    """An operator has taken that host out of the rollout."""
     is_lost: bool = False
     """An operator has declared the host lost."""
     must_give_way: bool = False
@@ -227,7 +230,8 @@ def _runs_program(kind: str) -> bool:
 def _leave_to_host(facts: Facts) -> EndWorkflow:
     """End the turn of a node on a host's machine. Name no host, because restricted tokens can read the message."""
     if facts.host_has_turn:
-        return EndWorkflow(WorkflowState.SKIPPED, "in-use", HOST_HAS_TURN, cancel=True)
+        message = HOST_IS_EXCLUDED if facts.host_is_excluded else HOST_HAS_TURN
+        return EndWorkflow(WorkflowState.SKIPPED, "in-use", message, cancel=True)
     return _failed(
         "in-use",
         "it shares its machine with a host that is occupied or in service: run the command on that host, "

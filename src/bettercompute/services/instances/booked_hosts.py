@@ -30,6 +30,8 @@ class _BookedNodes:
     """The node that the instance is on, if it has or will get the booking's GPUs there."""
     free: list[str] = field(default_factory=list)
     """The nodes that have no other instance of the booking. That includes `home`."""
+    active: list[str] = field(default_factory=list)
+    """The free nodes on which the GPUs are handed over and billed. Only they take the instance while disabled."""
     taken: dict[str, str] = field(default_factory=dict)
     """By node, the name of the other instance that has the booking's GPUs there."""
 
@@ -51,7 +53,7 @@ async def steer(queries: Queries, entry: messages.InstanceSpec, demand: Demand) 
         raise _must_stay(entry, nodes.home)
     free = [node_id for node_id in nodes.free if node_id not in demand.avoid]
     node_id = demand.node_id or min(free, default=None)
-    booked_node_id = node_id if node_id in free else None
+    booked_node_id = node_id if node_id in free and node_id in nodes.active else None
     return replace(demand, node_id=node_id, booked_node_id=booked_node_id, avoid=(*demand.avoid, *nodes.taken))
 
 
@@ -73,6 +75,8 @@ async def _find_nodes(queries: Queries, entry: messages.InstanceSpec) -> _Booked
                 nodes.taken[allocation.node_id] = other_names[0]
                 continue
             nodes.free.append(allocation.node_id)
+            if allocation.state(booking.now_ms) is State.ACTIVE:
+                nodes.active.append(allocation.node_id)
             if found:
                 nodes.home = allocation.node_id
     return nodes

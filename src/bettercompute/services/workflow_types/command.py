@@ -12,7 +12,7 @@ from typing import Any
 from bettercompute.delivery.pending_reasons import WaitingFor, describe_missing_capability
 from bettercompute.protocol.kinds import KINDS
 from bettercompute.protocol.versions import RELEASE_KINDS, UPGRADE_KIND
-from bettercompute.rollouts.draining import HOST_HAS_TURN, may_reboot_node
+from bettercompute.rollouts.draining import HOST_HAS_TURN, HOST_IS_EXCLUDED, may_reboot_node
 from bettercompute.rollouts.workflows import (
     SENT_WITHIN_MS,
     WorkflowState,
@@ -149,7 +149,7 @@ async def _why_left_to_host(
 ) -> str:
     """Return why a node on the machine of these hosts gets no turn. Empty: it gets one."""
     if await drains.is_excluded(transaction, host_ids, rollout_id=rollout.rollout_id):
-        return "it shares its machine with a host that was excluded from this rollout"
+        return HOST_IS_EXCLUDED
     if rollout.kind != "node.reboot":  # a script may be meant for each node
         return ""
     # A canary that a selector has chosen gets no replacement, so it yields only to a host that is a canary too.

@@ -286,7 +286,8 @@ class Turn:
         # A node that is no host, such as a storage agent, may run on a host's machine, and would reboot that host too.
         if host_ids := await _protected_hosts_beside(transaction, node_id, rollout_id=rollout.rollout_id):
             rollout_covers_host = await stored_drains.has_turn(transaction, host_ids, rollout_id=rollout.rollout_id)
-            return replace(facts, shares_machine=True, host_has_turn=rollout_covers_host)
+            is_excluded = await stored_drains.is_excluded(transaction, host_ids, rollout_id=rollout.rollout_id)
+            return replace(facts, shares_machine=True, host_has_turn=rollout_covers_host, host_is_excluded=is_excluded)
         drain = await stored_drains.get(transaction, node_id)
         guests = len(await drains.residents_of(transaction, node_id, leaves_stopped=True))
         obstacle = "" if drain is None else drain.obstacle
