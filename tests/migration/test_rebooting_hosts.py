@@ -111,3 +111,27 @@ async def test_the_guard_waits_for_a_change_that_is_not_committed_yet(shop, patc
         await poll_async(has_reached_the_lock, timeout_s=120)
     await rollout
     assert (await patching.sent(), "in-use" in await patching.node(node_id)) == ([], True)
+
+
+@pytest.mark.parametrize(
+    ("node_id", "fields", "failure", "reason"),
+    [
+        ("h2", SKIP, "timeout", "rebooting"),
+        ("s1", SKIP, "timeout", "rebooting"),
+        ("h2", SKIP | SCRIPT, "timeout", "rebooting"),
+        ("h2", SKIP, "exit-code", ""),
+        ("h2", {"drain": False}, "timeout", ""),
+    ],
+)
+async def test_an_empty_host_stays_closed_after_a_timeout_until_it_reports_no_shutdown(
+    shop, patching, node_id, fields, failure, reason
+):
+    await patching.begin([node_id], **fields)
+    await shop.database.query(
+        "UPDATE commands SET state = 6, reason = $1, sent_boot_id = 'two', finished_at = compute_now() WHERE state = 1",
+        failure,
+    )
+    await patching.work()
+    assert await reasons(shop) == ["", reason]
+    await patching.work(after_s=4 * 60)
+    assert await reasons(shop) == ["", ""]

@@ -94,7 +94,7 @@ async def lock(transaction: Transaction, *, node_ids: Sequence[str]) -> list[Loc
 
 
 async def set_reboot_pending(transaction: Transaction, *, command_ids: Mapping[str, str]) -> None:
-    """Lock hosts, and record that scripts have scheduled their reboots. The scripts are given by node id."""
+    """Lock hosts, and record that commands may have scheduled their reboots. The commands are given by node id."""
     await transaction.execute(
         "capacity.set_reboot_pending", node_ids=list(command_ids), command_ids=list(command_ids.values())
     )

@@ -14,6 +14,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.frames import ProtocolError
 from bettercompute.protocol.kinds import KINDS, decode_result
 from bettercompute.rollouts.ceph_servers import reports_reboots
+from bettercompute.rollouts.draining import may_reboot_node
 from bettercompute.rollouts.pace import RolloutState
 from bettercompute.rollouts.waiting import describe_moment
 from bettercompute.rollouts.workflows import WorkflowState, WorkflowType
@@ -55,21 +56,27 @@ async def note_first_reboot(transaction: Transaction, rollout: StoredRollout, re
 
 
 async def keep_hosts_empty(transaction: Transaction, rollout: StoredRollout, nodes: Sequence[RunningNode]) -> bool:
-    """Keep customers off the hosts that these finished scripts are going to reboot. Return whether any reboots.
+    """Keep customers off the hosts that these finished commands may yet reboot. Return whether there are any.
 
     This outlasts the turn and the rollout. Without `skip_occupied`, the operator has accepted that VMs go down, and a
     whole fleet may be due to reboot at night.
     """
-    if not nodes or not rollout.skip_occupied or not reports_reboots(rollout.kind):
+    if not nodes or not rollout.skip_occupied or not may_reboot_node(rollout.kind):
         return False
-    delays_ms = await _reboot_delays_ms(transaction, rollout, nodes)
-    command_ids = {node.subject: node.command_id for node in nodes if node.workflow_id in delays_ms and node.command_id}
+    pending = await _may_yet_reboot(transaction, rollout, nodes)
+    command_ids = {node.subject: node.command_id for node in nodes if node.workflow_id in pending and node.command_id}
     if not command_ids:
         return False
     for node_id, host_ids in (await hosts_beside(transaction, list(command_ids))).items():
         command_ids |= dict.fromkeys(host_ids, command_ids[node_id])
     await capacity.set_reboot_pending(transaction, command_ids=command_ids)
     return True
+
+
+async def _may_yet_reboot(transaction: Transaction, rollout: StoredRollout, nodes: Sequence[RunningNode]) -> set[str]:
+    """Return the workflows whose command has reported a reboot, or has timed out, so that nobody knows."""
+    reported = await _reboot_delays_ms(transaction, rollout, nodes) if reports_reboots(rollout.kind) else {}
+    return {node.workflow_id for node in nodes if node.workflow_id in reported or node.command_reason == "timeout"}
 
 
 async def end_waits(transaction: Transaction, rollout: StoredRollout) -> None:

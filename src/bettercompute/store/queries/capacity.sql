@@ -16,7 +16,7 @@ SELECT node_id, enabled, marked
    FOR NO KEY UPDATE;
 
 -- name: capacity.set_reboot_pending
--- other: each command is the script that has scheduled the reboot of that host's machine
+-- other: each command is the one that may have scheduled the reboot of that host's machine
 WITH held AS MATERIALIZED (
   SELECT node_id FROM capacity WHERE node_id = ANY (:node_ids::text[]) ORDER BY node_id FOR NO KEY UPDATE)
 UPDATE capacity c
