@@ -118,6 +118,7 @@ IN_PROCESS := $(addprefix tests/,backups images instances migration network open
 
 overlap: packaged  ## choose anew which in-process system tests are deferred; an hour on 2 cores
 	rm -rf build/overlap
+	$(PACKAGED)/bin/python -m pytest $(BY_FILE) --suite quick -p tests.deferred.overlap $(PYTEST_ARGS)
 	$(PACKAGED)/bin/python -m pytest $(BY_FILE) --suite system --all -p tests.deferred.overlap $(IN_PROCESS) $(PYTEST_ARGS)
 	$(PACKAGED)/bin/python -m tests.deferred.overlap
 

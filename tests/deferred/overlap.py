@@ -1,4 +1,4 @@
-"""`make overlap`: find the in-process system tests that reach no line or branch of the source that others miss.
+"""`make overlap`: find the in-process system tests that reach little of the source that other tests miss.
 
 As a plugin, this module records what each test reaches. As a program, it writes overlapping.txt from those records.
 It uses `sys.monitoring` directly, because coverage.py tells tests apart only with a tracer that is much slower.
@@ -16,14 +16,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.deferred.selection import OVERLAPPING, names_of
-from tests.suites import TESTS
+from tests.deferred.selection import OVERLAPPING
+from tests.suites import TESTS, suite_of
 
 RECORDS = TESTS.parent / "build/overlap"
 SOURCE = str(TESTS.parent / "src")
-HEADING = "# Written by `make overlap`. Other tests reach every line and branch of the source that these reach.\n"
+HEADING = "# Written by `make overlap`. Other tests reach nearly all the lines and branches that these reach.\n"
 # Deferring a faster test saves nothing that matters.
 DEFERRED_S_MIN = 1.0
+# A test stays if it takes at most this long for each line or branch that no test before it reaches.
+PLACE_S_MAX = 0.5
 # These try every route, so they are the ones to notice a new route that has no test of its own.
 NEVER_DEFERRED = {
     "tests/instances/test_owners.py",
@@ -40,29 +42,39 @@ class Record:
     seconds: float
     places: frozenset[str]
 
+    @property
+    def file(self) -> str:
+        return self.node_id.partition("::")[0]
+
 
 def needed(records: list[Record]) -> set[str]:
-    """Return tests that together reach all that the records reach, in little time, with one at least of each file."""
-    # A file counts as a place of its own, which each of its tests reaches.
-    places = {one.node_id: one.places | {one.node_id.partition("::")[0]} for one in records}
+    """Return the tests that reach the most in the least time, and one at least of each file."""
     chosen = {one.node_id for one in records if _is_never_deferred(one)}
-    reached = set().union(*(places[node_id] for node_id in chosen))
+    reached = set().union(*(one.places for one in records if one.node_id in chosen))
     # The test with the least time for each new place comes next. That figure only grows, so an old one is a bound.
-    queue = sorted((0.0, one.node_id, one.seconds) for one in records)
+    queue = sorted((0.0, one.node_id, one) for one in records)
     while queue:
-        _, node_id, seconds = heapq.heappop(queue)
-        if not (new := places[node_id] - reached):
+        _, node_id, test = heapq.heappop(queue)
+        new = test.places - reached
+        if not new or (place_s := test.seconds / len(new)) > PLACE_S_MAX:
             continue
-        if queue and seconds / len(new) > queue[0][0]:
-            heapq.heappush(queue, (seconds / len(new), node_id, seconds))
+        if queue and place_s > queue[0][0]:
+            heapq.heappush(queue, (place_s, node_id, test))
         else:
             chosen.add(node_id)
             reached |= new
-    return chosen
+    return chosen | _fastest_of_other_files(records, chosen)
 
 
-def _is_never_deferred(record: Record) -> bool:
-    return record.seconds < DEFERRED_S_MIN or not NEVER_DEFERRED.isdisjoint(names_of(record.node_id))
+def _is_never_deferred(test: Record) -> bool:
+    is_quick = suite_of(TESTS.parent / test.file) == "quick"
+    return is_quick or test.seconds < DEFERRED_S_MIN or test.file in NEVER_DEFERRED
+
+
+def _fastest_of_other_files(records: list[Record], chosen: set[str]) -> set[str]:
+    fastest = {one.file: one.node_id for one in sorted(records, key=lambda one: -one.seconds)}
+    files = {one.file for one in records if one.node_id in chosen}
+    return {node_id for file, node_id in fastest.items() if file not in files}
 
 
 def overlapping(records: list[Record]) -> list[str]:

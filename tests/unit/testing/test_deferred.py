@@ -1,4 +1,4 @@
-"""Only `make test-system` leaves tests out, its lists name tests that exist, and what stays reaches all the source."""
+"""Only `make test-system` leaves tests out, its lists name tests that exist, and what stays reaches the source."""
 
 import os
 import re
@@ -69,23 +69,27 @@ def test_the_recorder_sees_a_branch_in_each_test_that_takes_it(tmp_path):
 
 
 def test_slow_tests_give_way_to_faster_ones_that_reach_the_same():
-    records = [
-        Record("a.py::test_slow[1]", 9, frozenset("xy")),
-        Record("a.py::test_slow[2]", 9, frozenset("x")),
-        Record("a.py::test_cases[same]", 3, frozenset("y")),
-        Record("a.py::test_cases[other]", 2, frozenset("xyz")),
-        Record("a.py::test_instant", 0.1, frozenset("x")),
-        Record("b.py::test_alone", 9, frozenset("x")),
+    rows = [
+        ("storage/a.py::test_slow[1]", 9, "abcdef"),
+        ("storage/a.py::test_slow[2]", 9, "a"),
+        ("storage/a.py::test_cases[same]", 3, "bcdefg"),
+        ("storage/a.py::test_cases[other]", 2, "abcdefg"),
+        ("storage/a.py::test_instant", 0.1, "a"),
+        ("storage/a.py::test_one_rare_branch", 9, "z"),
+        ("storage/b.py::test_alone", 9, "a"),
+        ("unit/c.py::test_of_make_test", 9, "a"),
+        ("unit/c.py::test_of_make_test_too", 9, "a"),
     ]
-    assert overlap.overlapping(records) == ["a.py::test_cases[same]", "a.py::test_slow"]
+    records = [Record(f"tests/{name}", seconds, frozenset(places)) for name, seconds, places in rows]
+    deferred = ["test_cases[same]", "test_one_rare_branch", "test_slow"]
+    assert overlap.overlapping(records) == [f"tests/storage/a.py::{name}" for name in deferred]
 
 
-@given(st.lists(st.tuples(st.sampled_from("abc"), st.floats(0, 60), st.frozensets(st.sampled_from("tuvwxyz")))))
-def test_what_stays_reaches_every_place_and_every_file(rows):
-    records = [Record(f"{file}.py::test_it[{number}]", *rest) for number, (file, *rest) in enumerate(rows)]
+@given(st.lists(st.tuples(st.sampled_from("abc"), st.floats(0, 4), st.frozensets(st.sampled_from("stuvwxyz")))))
+def test_each_file_keeps_a_test_and_no_deferred_one_is_worth_its_time(rows):
+    records = [Record(f"tests/storage/{file}.py::test[{number}]", *rest) for number, (file, *rest) in enumerate(rows)]
     listed = set(overlap.overlapping(records))
-
-    def reach(some):
-        return {place for one in some for place in (*one.places, one.node_id.partition("::")[0])}
-
-    assert reach(one for one in records if listed.isdisjoint(selection.names_of(one.node_id))) == reach(records)
+    kept = [one for one in records if listed.isdisjoint(selection.names_of(one.node_id))]
+    reached = {place for one in kept for place in one.places}
+    assert {one.file for one in kept} == {one.file for one in records}
+    assert all(len(one.places - reached) * overlap.PLACE_S_MAX <= one.seconds for one in records)
